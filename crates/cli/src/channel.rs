@@ -35,10 +35,10 @@ enum Command {
     Inspect(inspect::Arguments),
     /// Fetch one block of a channel from an orderer
     Fetch(fetch::Arguments),
-    /// Add, remove or rotate one consenter of a channel
+    /// Add or remove an orderer in a channel's Raft cluster, or rotate its TLS certificate
     #[command(subcommand)]
     Consenter(Box<consenter::Command>),
-    /// Change the settings of a channel
+    /// Change a channel's settings, such as its batch size, organisations or capabilities
     Set(Box<set::Arguments>),
     /// Apply the changes in a YAML file to a channel, or submit a signed configuration update
     Update(Box<update::Arguments>),

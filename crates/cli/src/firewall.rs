@@ -1,16 +1,14 @@
-//! `quorate firewall`: runs a float, a bridge or both, and generates the TLS keys for their
-//! internal links.
+//! `quorate firewall`: runs a float, a bridge or both.
 
 use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
-use quorate_identity::{TlsParty, X500Name, link_keys};
 use quorate_messaging::firewall::{
-    Configuration, FILE_NAME, Firewall, FirewallContext, FirewallHandle, LoadOptions,
+    Configuration, Firewall, FirewallContext, FirewallHandle, LoadOptions,
 };
 use quorate_runtime::config::OnUnknownKeys;
 use quorate_runtime::listener::Listener;
@@ -19,10 +17,9 @@ use quorate_runtime::tasks::error_chain;
 use quorate_runtime::telemetry::{self, FileOptions, LogSpec, RollingFile};
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, http, in_use};
 use sd_notify::NotifyState;
-use zeroize::Zeroizing;
 
-use crate::password_file;
-use crate::service::{self, MISCONFIGURED, RESERVED_VARIABLES, print_banner, stop_on_signals};
+use crate::exit::Exit;
+use crate::service::{self, RESERVED_VARIABLES, print_banner, stop_on_signals};
 
 /// Timeout for closing peer connections at shutdown. Cutting a connection off loses no messages.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,42 +51,9 @@ pub(crate) struct Arguments {
 enum Command {
     /// Validate the configuration and print the effective values
     ValidateConfiguration,
-    /// Generate the key stores for the link between bridges and floats: bridge, bridge-trust, float
-    /// and float-trust
-    GenerateInternalTunnelSslKeystores(KeysArguments),
-    /// Generate the key stores for the link between nodes and bridges: artemis and artemis-trust,
-    /// used by both sides
-    GenerateInternalArtemisSslKeystores(KeysArguments),
-}
-
-/// Options for generating the key stores of an internal link.
-#[derive(Args)]
-struct KeysArguments {
-    /// Output directory [default: `tunnel` or `artemis` in the base directory]
-    #[arg(long)]
-    directory: Option<PathBuf>,
-    /// File whose first line is the password for the key stores
-    #[arg(long)]
-    key_store_password_file: PathBuf,
-    /// File whose first line is the password for the trust stores
-    #[arg(long)]
-    trust_store_password_file: PathBuf,
-    /// Organisation, locality and country for the certificate subjects
-    #[arg(long, default_value = "O=Quorate, L=London, C=GB")]
-    subject: X500Name,
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
-    let base = &arguments.base_directory;
-    match &arguments.command {
-        Some(Command::GenerateInternalTunnelSslKeystores(keys)) => {
-            return generate_tunnel_keys(keys, base);
-        }
-        Some(Command::GenerateInternalArtemisSslKeystores(keys)) => {
-            return generate_artemis_keys(keys, base);
-        }
-        Some(Command::ValidateConfiguration) | None => {}
-    }
     let configuration = match load_configuration(&arguments) {
         Ok(configuration) => configuration,
         Err(error) => return Ok(report_misconfiguration(&error)),
@@ -118,7 +82,7 @@ fn report_misconfiguration(error: &anyhow::Error) -> ExitCode {
     let error = error_chain(error.as_ref());
     let _ = writeln!(io::stderr(), "quorate: {error}");
     tracing::error!(error, "the firewall cannot start");
-    ExitCode::from(MISCONFIGURED)
+    Exit::Misconfigured.into()
 }
 
 async fn serve(arguments: Arguments, configuration: Configuration) -> Result<ExitCode> {
@@ -224,91 +188,4 @@ fn spawn_status_reporter(handle: FirewallHandle, tasks: &Tasks) {
         }
         service::notify_systemd(&[NotifyState::Stopping]);
     });
-}
-
-/// The output directory and passwords for the key stores of a bridge's link to a float or node.
-struct KeyFiles {
-    dir: PathBuf,
-    key_store_password: Zeroizing<String>,
-    trust_store_password: Zeroizing<String>,
-}
-
-impl KeyFiles {
-    fn new(arguments: &KeysArguments, base: &Path, dir: &str) -> Result<Self> {
-        let default = || base.join(dir);
-        Ok(Self {
-            dir: arguments.directory.clone().unwrap_or_else(default),
-            key_store_password: password_file::read_new(&arguments.key_store_password_file)?,
-            trust_store_password: password_file::read_new(&arguments.trust_store_password_file)?,
-        })
-    }
-
-    /// Returns the paths of the key store and the trust store for one side of a firewall link.
-    fn paths(&self, side: &str) -> [PathBuf; 2] {
-        [format!("{side}.json"), format!("{side}-trust.json")].map(|name| self.dir.join(name))
-    }
-
-    /// Fails if a key store to be generated exists. Mixing new and old ones would break the TLS
-    /// link.
-    fn check_not_existing(&self, names: &[&str]) -> Result<()> {
-        for path in names.iter().flat_map(|name| self.paths(name)) {
-            if path.exists() {
-                bail!(
-                    "{} already exists; generate the new keys in another directory, then \
-                     replace the keys on both sides of the link",
-                    path.display()
-                );
-            }
-        }
-        Ok(())
-    }
-
-    fn save(&self, name: &str, party: &TlsParty) -> Result<()> {
-        let [key_store, trust_store] = self.paths(name);
-        link_keys::save(
-            party,
-            (&key_store, self.key_store_password.as_str()),
-            (&trust_store, self.trust_store_password.as_str()),
-        )?;
-        show!("{}, {}", key_store.display(), trust_store.display());
-        Ok(())
-    }
-}
-
-fn generate_tunnel_keys(arguments: &KeysArguments, base: &Path) -> Result<ExitCode> {
-    const SIDES: [&str; 2] = ["bridge", "float"];
-    let files = KeyFiles::new(arguments, base, "tunnel")?;
-    files.check_not_existing(&SIDES)?;
-    let subject = &arguments.subject;
-    let names = [subject.with_common_name(SIDES[0])?, subject.with_common_name(SIDES[1])?];
-    let parties = link_keys::generate(&subject.with_common_name("tunnel")?, &names, crate::now())?;
-    for (name, party) in SIDES.iter().zip(&parties) {
-        files.save(name, party)?;
-    }
-    show!(
-        "Copy the two float stores to each float and the two bridge stores to each bridge. \
-         Then set"
-    );
-    let [bridge, float] = names.map(|name| quorate_runtime::hocon::quote(name.as_str()));
-    show!("in {FILE_NAME} of bridges: expectedCertificateSubject = {float}");
-    show!("in {FILE_NAME} of floats : expectedCertificateSubject = {bridge}");
-    Ok(ExitCode::SUCCESS)
-}
-
-fn generate_artemis_keys(arguments: &KeysArguments, base: &Path) -> Result<ExitCode> {
-    const KEY_NAME: &str = "artemis";
-    let files = KeyFiles::new(arguments, base, KEY_NAME)?;
-    files.check_not_existing(&[KEY_NAME])?;
-    let subject = &arguments.subject;
-    let names = [subject.with_common_name(KEY_NAME)?];
-    let ca_name = subject.with_common_name("artemis root")?;
-    for party in link_keys::generate(&ca_name, &names, crate::now())? {
-        files.save(KEY_NAME, &party)?;
-    }
-    show!(
-        "Copy both stores to each node and bridge. Configure them in \
-         messagingServerSslConfiguration on the"
-    );
-    show!("nodes and in artemisSSLConfiguration on the bridges.");
-    Ok(ExitCode::SUCCESS)
 }

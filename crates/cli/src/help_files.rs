@@ -64,7 +64,7 @@ mod tests {
         let arguments = ManPagesArguments { directory: temporary.path().join("man1") };
         let code = write_man_pages(&arguments, crate::Arguments::command()).unwrap();
         assert_eq!(code, ExitCode::SUCCESS);
-        for page in ["quorate.1", "quorate-node-hsm-list.1"] {
+        for page in ["quorate.1", "quorate-keys-generate-hsm.1"] {
             assert!(arguments.directory.join(page).is_file(), "{page}");
         }
     }

@@ -1,31 +1,113 @@
-//! `quorate keys`: inspects and edits key stores, and hashes RPC passwords.
+//! `quorate keys`: every command for the keys, certificates and passwords of nodes and firewalls.
 //!
-//! The commands take files instead of a `node.conf`, so they also work for a firewall or a CA.
+//! This module edits key stores that are given as files, so it also works for a firewall or a CA.
+//! The submodules generate keys, or work on those that a `node.conf` configures.
+
+mod fabric;
+mod firewall;
+mod node;
+mod rpc;
+mod trust;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use quorate_atomic_file::SECRET_MODE;
 use quorate_identity::password_hash::PasswordHash;
 use quorate_identity::{KeyStore, KeyStoreError, key_file, x509};
 use quorate_node_api::MAX_CREDENTIAL_BYTES;
-use quorate_runtime::config::{PASSWORD_RULE, is_weak_password};
+use quorate_node_keys::registration::Mode;
+use quorate_runtime::config::{OnUnknownKeys, PASSWORD_RULE, is_weak_password};
+use serde_json::json;
 
+use self::trust::{StoreOptions, Stores};
+use crate::node::configuration::NodeLocation;
+use crate::node::registration::{self, RequestOptions};
 use crate::password_file;
+use crate::roots::RootPassword;
 
 #[derive(Args)]
 pub(crate) struct Arguments {
+    #[command(flatten)]
+    location: NodeLocation,
+    /// How to handle unknown configuration keys: fail, warn or ignore
+    #[arg(long, global = true)]
+    on_unknown_config_keys: Option<OnUnknownKeys>,
     #[command(subcommand)]
     command: Command,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// List the entries of a key store with their certificates
-    List(StoreArguments),
+    /// List a key store's certificates and their expiry, or a node's trusted roots and HSM keys
+    List {
+        /// The key store, such as certificates/nodekeystore.json. Without it, the command lists the
+        /// roots that the node in the base directory trusts, and the keys in its HSM
+        #[arg(requires = "password_file")]
+        store: Option<PathBuf>,
+        /// File whose first line is the password of the key store
+        #[arg(long, requires = "store")]
+        password_file: Option<PathBuf>,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Renew a node's certificates before they expire
+    ///
+    /// The node's own CA issues new identity and TLS certificates. The TLS key is replaced, and the
+    /// identity key is kept. Running instances reload the certificates.
+    #[command(group = ArgGroup::new("request_options").multiple(true).requires("node_ca").args([
+        "network_root_truststore",
+        "network_root_truststore_password",
+        "network_root_truststore_password_file",
+        "no_wait",
+        "csr_out",
+        "certificates",
+    ]))]
+    Renew {
+        /// Also have the network's doorman certify the existing node CA and notary keys again.
+        /// --no-wait, --csr-out and --certificates need this option
+        #[arg(long)]
+        node_ca: bool,
+        #[command(flatten)]
+        request: RequestOptions,
+    },
+    /// Replace a node's stolen or revoked keys, and have the network's doorman certify the new ones
+    ///
+    /// Replaces the node CA and TLS keys, after the network's operator has revoked them. The legal
+    /// identity key is kept, unless --identity is given.
+    Replace {
+        /// Also replace a stolen legal identity key. The network's root must then sign a key succession
+        #[arg(long)]
+        identity: bool,
+        /// Continue a replacement with the key whose fingerprint its first run printed
+        #[arg(long, value_name = "KEY")]
+        resume: Option<String>,
+        #[command(flatten)]
+        request: RequestOptions,
+    },
+    /// Add a root CA to the trust store of a node, or with --store to that of a firewall
+    Trust {
+        /// The root certificates: PEM, PKCS#12 or a trust store
+        file: PathBuf,
+        #[command(flatten)]
+        password: RootPassword,
+        #[command(flatten)]
+        stores: StoreOptions,
+    },
+    /// Remove a root CA from the trust store of a node or firewall whose certificates no longer use it
+    Distrust {
+        /// The root's PEM file, or at least the first 8 digits of its fingerprint
+        root: String,
+        #[command(flatten)]
+        stores: StoreOptions,
+    },
+    /// Generate keys: for RPC over TLS, for a firewall's links, in an HSM, or for a test ordering service
+    #[command(subcommand)]
+    Generate(Generate),
     /// Add an entry from PKCS#12 or PEM files to a key store, which is created if necessary
     Import(ImportArguments),
     /// Write an entry of a key store to a new PKCS#12 or PEM file
@@ -38,6 +120,26 @@ enum Command {
         #[arg(long)]
         password_file: PathBuf,
     },
+}
+
+#[derive(Subcommand)]
+enum Generate {
+    /// Generate a TLS certificate for a node's RPC server and console, and a trust file for its clients
+    Rpc(rpc::Arguments),
+    /// Generate the key stores for one of a firewall's internal links
+    ///
+    /// The signing CA is discarded. To add a float, bridge or node, copy the existing key stores, or
+    /// generate all of them again. Existing files are never overwritten.
+    Firewall(firewall::Arguments),
+    /// Generate a node's missing keys in its hardware security module (HSM). Existing keys are kept
+    Hsm,
+    /// Generate MSP and TLS directories for a test ordering service, like Fabric's cryptogen
+    ///
+    /// The private keys of all organisations are generated in one place, so do not use this for
+    /// organisations that do not trust each other. `PublicKeyAlgorithm: ed25519` in `CA`, `Template`,
+    /// `Users` or an entry of `Specs` selects Ed25519 instead of ECDSA. As in cryptogen, the
+    /// administrator always has ECDSA keys.
+    Fabric(fabric::Arguments),
 }
 
 #[derive(Args)]
@@ -119,15 +221,64 @@ struct ChangePasswordArguments {
     new_password_file: PathBuf,
 }
 
-pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
-    match &arguments.command {
-        Command::List(arguments) => list(&arguments.read()?),
-        Command::Import(arguments) => import(arguments)?,
-        Command::Export(arguments) => export(arguments)?,
-        Command::ChangePassword(arguments) => change_password(arguments)?,
-        Command::HashPassword { password_file } => hash_password(password_file)?,
+pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
+    let Arguments { location, on_unknown_config_keys, command } = arguments;
+    let load = || location.load_configuration(on_unknown_config_keys.unwrap_or_default());
+    match command {
+        Command::List { store: Some(store), password_file: Some(password_file), json } => {
+            let store = StoreArguments { store, password_file }.read()?;
+            match json {
+                true => list_as_json(&store)?,
+                false => list(&store),
+            }
+        }
+        Command::List { json, .. } => node::list(&load()?, json)?,
+        Command::Renew { node_ca: false, .. } => node::renew(&load()?)?,
+        Command::Renew { request, .. } => {
+            return registration::run(Mode::Renew, request, None, None, load()?).await;
+        }
+        Command::Replace { identity, resume, request } => {
+            let mode = if identity { Mode::ReplaceIdentity } else { Mode::ReplaceKeys };
+            return registration::run(mode, request, None, resume.as_deref(), load()?).await;
+        }
+        Command::Trust { file, password, stores } => {
+            Stores::new(&stores, load)?.add(&file, &password)?;
+        }
+        Command::Distrust { root, stores } => Stores::new(&stores, load)?.remove(&root)?,
+        // The configuration may be invalid until it has the settings that this prints.
+        Command::Generate(Generate::Rpc(arguments)) => rpc::run(&arguments, &location.base_dir()?)?,
+        Command::Generate(Generate::Firewall(arguments)) => {
+            firewall::run(&arguments, &location.base_directory)?;
+        }
+        Command::Generate(Generate::Hsm) => node::generate_in_hsm(&load()?)?,
+        Command::Generate(Generate::Fabric(arguments)) => fabric::run(&arguments)?,
+        Command::Import(arguments) => import(&arguments)?,
+        Command::Export(arguments) => export(&arguments)?,
+        Command::ChangePassword(arguments) => change_password(&arguments)?,
+        Command::HashPassword { password_file } => hash_password(&password_file)?,
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn list_as_json(store: &KeyStore) -> Result<()> {
+    let mut entries = Vec::new();
+    for alias in store.aliases() {
+        let ders = store.certificates(alias).unwrap_or_default().iter();
+        let certificates = ders.map(|der| match x509::Certificate::from_der(der) {
+            Ok(certificate) => json!({
+                "subject": certificate.subject(),
+                "sha256": certificate.fingerprint().to_string(),
+                "expires": certificate.not_after().to_string(),
+            }),
+            Err(error) => json!({ "error": error.to_string() }),
+        });
+        entries.push(json!({
+            "alias": alias,
+            "hasPrivateKey": store.private_key(alias).is_some(),
+            "certificates": Vec::from_iter(certificates),
+        }));
+    }
+    crate::print_json(&entries)
 }
 
 fn list(store: &KeyStore) {

@@ -4,8 +4,9 @@
 //! applications.
 //!
 //! There is one module per group of subcommands: `node`, `firewall`, `watchdog`, `shell`, `network`,
-//! `app`, `orderer` and `channel`. `service` has what the long-running commands share. `companion`
-//! passes `demo`, `bench` and `network dev` to the `quorate-dev` program.
+//! `keys`, `app`, `orderer` and `channel`. `service` has what the long-running commands share.
+//! `companion` passes `demo`, `bench` and `network dev` to the `quorate-dev` program. `headings` groups
+//! the commands in `--help`, and `spellings` translates Corda's and Fabric's commands.
 //!
 //! `build.rs` embeds the files that `quorate app new` writes: `template/`, `examples/starter`,
 //! `Cargo.lock`, and the source of the crates that applications import.
@@ -23,7 +24,9 @@ macro_rules! show {
 mod app;
 mod channel;
 mod companion;
+mod exit;
 mod firewall;
+mod headings;
 mod help_files;
 mod keys;
 mod network;
@@ -31,8 +34,12 @@ mod node;
 mod orderer;
 mod password_file;
 mod progress;
+mod roots;
 mod service;
 mod shell;
+mod spellings;
+#[cfg(test)]
+mod tests;
 mod watchdog;
 
 use std::path::{Path, PathBuf};
@@ -40,14 +47,14 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use quorate_flow::App;
 use quorate_identity::UnixTime;
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
 
 use node::{database, explain, notary};
-use orderer::crypto;
+use spellings::Translation;
 
 /// The release version of the binary.
 pub(crate) const RELEASE: &str = env!("CARGO_PKG_VERSION");
@@ -58,9 +65,19 @@ pub const REVISION: &str = env!("BUILD_REVISION");
 /// The text that `--version` prints after the binary's name.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_REVISION"), ")");
 
+const EXIT_CODES: &str = "Exit codes:
+  0   success, or healthy
+  1   failed, or found a fault
+  2   invalid usage
+  3   incomplete, pending, or could not be checked
+  69  the watchdog has exceeded its restart limit
+  75  another instance is active, and this one is configured not to wait
+  78  invalid configuration
+Only `quorate node health` differs: it uses the exit codes of a Nagios plugin.";
+
 /// A fault-tolerant permissioned ledger shared between organisations.
 #[derive(Parser)]
-#[command(name = "quorate", version = VERSION, propagate_version = true)]
+#[command(name = "quorate", version = VERSION, propagate_version = true, after_help = EXIT_CODES)]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -68,29 +85,29 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run, configure or control an organisation's ledger node
+    /// Run a ledger node, and register, monitor, fail over, back up or recover it
     Node(node::Arguments),
-    /// Create, build, sign and install applications
+    /// Create, build, sign, install and retire applications
     App(app::Arguments),
-    /// Generate and operate a notary cluster, or initialise or recover a notary's database
+    /// Set up, recover or retire a notary, and operate a notary cluster
     Notary(notary::Arguments),
     /// Run a firewall between a node and its peers: a float, a bridge, or both
     Firewall(firewall::Arguments),
-    /// Run an ordering node from a Fabric orderer configuration
+    /// Run an ordering node from a Fabric orderer configuration, and check, back up or prune its
+    /// ledgers
     Orderer(orderer::Arguments),
     /// Supervise a node: check its health and restart it when it fails
     Watchdog(watchdog::Arguments),
-    /// Inspect and migrate a node's database
+    /// Migrate a node's database schema, run SQL queries, and read the RPC audit log
     Database(database::Arguments),
-    /// Operate a network: its CAs, doorman, network map and parameters, or bootstrap one
+    /// Create and operate a network: its CAs, members, doorman, network map and parameters
     Network(network::Arguments),
-    /// List, import and export keys, change key store passwords, and hash RPC passwords
+    /// Renew certificates, replace stolen keys, change trusted roots, generate keys, and edit key
+    /// stores and passwords
     Keys(keys::Arguments),
-    /// Create, inspect and administer the channels of an ordering service
+    /// Create, join, inspect and reconfigure the channels of an ordering service
     Channel(channel::Arguments),
-    /// Generate keys and certificates for testing an ordering service
-    Crypto(crypto::Arguments),
-    /// Connect to a running node to start flows, query the vault and administer it
+    /// Connect to a running node to start, inspect, retry or kill flows, and to query the vault
     Shell(shell::ShellArgs),
     /// Explain a node's error code and how to fix the problem
     Explain(explain::Arguments),
@@ -119,10 +136,21 @@ enum Command {
 /// let exit_code = quorate_cli::run(vec![std::sync::Arc::new(my_app)]);
 /// ```
 pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
-    let arguments = match orderer::arguments_if_invoked_as_orderer() {
-        Some(arguments) => Arguments::parse_from(arguments),
-        None => Arguments::parse(),
+    let mut parser = headings::apply(Arguments::command());
+    let words = match spellings::translate(&parser, std::env::args_os().collect()) {
+        Translation::Run(words) => words,
+        Translation::OrdererVersion => {
+            show!("orderer:\n Version: {RELEASE}\n Commit SHA: {REVISION}");
+            return ExitCode::SUCCESS;
+        }
+        Translation::Refused(message) => {
+            clap::Error::raw(clap::error::ErrorKind::InvalidSubcommand, message + "\n").exit()
+        }
     };
+    let arguments = parser
+        .try_get_matches_from_mut(words)
+        .and_then(|matches| Arguments::from_arg_matches(&matches))
+        .unwrap_or_else(|error| error.exit());
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     if provider.install_default().is_err() {
         eprintln!("quorate: a cryptographic provider is already installed");
@@ -146,8 +174,7 @@ pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
             Command::Network(arguments) => network::run(arguments, apps).await,
             Command::Notary(arguments) => notary::run(arguments, apps).await,
             Command::Channel(arguments) => channel::run(arguments).await,
-            Command::Keys(arguments) => keys::run(&arguments),
-            Command::Crypto(arguments) => crypto::run(arguments),
+            Command::Keys(arguments) => Box::pin(keys::run(arguments)).await,
             Command::Shell(arguments) => shell::run(arguments).await,
             Command::Explain(arguments) => explain::run(&arguments),
             Command::Demo(_) | Command::Bench(_) => Err(companion::exec()),
@@ -161,7 +188,7 @@ pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
     });
     result.unwrap_or_else(|error| {
         eprintln!("quorate: {}", error_chain(error.as_ref()));
-        ExitCode::FAILURE
+        exit::Exit::Failed.unless_misconfigured(error.as_ref()).into()
     })
 }
 

@@ -19,6 +19,7 @@ use clap::{Args, Subcommand};
 use comfy_table::{Table, presets};
 use quorate_flow::App;
 use quorate_ledger::limits::MAX_NETWORK_FILE_BYTES;
+use quorate_ledger::network::KeySuccessions;
 use quorate_network_services::Registry;
 use quorate_network_services::config::Configuration;
 use quorate_node_network::notary_history::Export;
@@ -36,8 +37,8 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Create a ready-to-run network from a directory of `*_node.conf` files. Run it again to add
-    /// nodes
+    /// Create a network without a doorman from a directory of `*_node.conf` files. Run it again to
+    /// add nodes
     Bootstrap(bootstrap::Arguments),
     /// Run a local network with your applications and the web console
     Dev(crate::companion::Arguments),
@@ -46,24 +47,39 @@ enum Command {
     Root(root::Command),
     /// Manage the keys and certificates of the doorman and the network map
     Signers(signers::Arguments),
-    /// Create or upgrade the tables of the network services
+    /// Create or upgrade the database tables of the doorman and the network map
     Migrate(ServiceLocation),
     /// Run the doorman and the network map service
     Serve(serve::Arguments),
-    /// List, approve and reject certificate requests
+    /// Admit new members: list, approve and reject certificate requests
     Requests(requests::Arguments),
-    /// Show, set and update the network parameters
+    /// Show, set and update the network parameters, such as the list of notaries
     Parameters(parameters::Arguments),
-    /// List the certified names, and whether the map lists them
+    /// List the members that have certificates, and whether the map lists them
     Members(members::ListArguments),
-    /// Permanently revoke all certificates of a member, and remove it from the map
+    /// Remove a member from the network: permanently revoke all its certificates
     Revoke(members::RevokeArguments),
-    /// Publish a CRL of the root CA, or of another CA above the doorman
-    ImportCrl(members::ImportCrlArguments),
-    /// Check and publish the replacement of a member's stolen identity key
-    KeySuccessions(key_successions::Arguments),
-    /// Serve the map again after the database has lost commits. First repeat the lost revocations
-    /// and parameter changes
+    /// Publish a CRL or the key successions that the offline root CA has signed
+    ///
+    /// The CRL may also be that of another CA above the doorman. The publication of a key succession
+    /// cannot be undone.
+    Publish {
+        #[command(flatten)]
+        location: ServiceLocation,
+        /// A CRL in PEM or DER, such as that from `quorate network root revoke`, or the file from
+        /// `quorate network root replace-key`
+        file: PathBuf,
+    },
+    /// Check a member's request to replace its stolen identity key, before the root signs it
+    CheckSuccession {
+        #[command(flatten)]
+        location: ServiceLocation,
+        /// The file from `quorate keys replace --identity`
+        request: PathBuf,
+    },
+    /// Serve the map again after the network services' database was restored or has lost commits
+    ///
+    /// First repeat the lost revocations and parameter changes.
     Resume(ServiceLocation),
 }
 
@@ -109,10 +125,39 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
         Command::Parameters(arguments) => parameters::run(arguments).await,
         Command::Members(arguments) => members::list(arguments).await,
         Command::Revoke(arguments) => members::revoke(arguments).await,
-        Command::ImportCrl(arguments) => members::import_crl(arguments).await,
-        Command::KeySuccessions(arguments) => key_successions::run(arguments).await,
+        Command::Publish { location, file } => {
+            location.run(async |registry| publish(registry, &file).await).await
+        }
+        Command::CheckSuccession { location, request } => {
+            location.run(async |registry| key_successions::check(registry, &request).await).await
+        }
         Command::Resume(location) => location.run(resume).await,
     }
+}
+
+async fn publish(registry: &Registry, file: &Path) -> Result<()> {
+    const DER_SEQUENCE: u8 = 0x30;
+    let bytes = read_document(file)?;
+    // Key successions come first, because a legal name in them can look like a PEM header.
+    let error = match KeySuccessions::decode(&bytes) {
+        Ok(all) => {
+            let new = quorate_network_services::key_successions::import(registry, &all).await?;
+            show!("Published the key successions (all: {}, new: {new})", all.count());
+            return Ok(());
+        }
+        Err(error) => anyhow::Error::new(error),
+    };
+    if bytes.first() != Some(&DER_SEQUENCE)
+        && !String::from_utf8_lossy(&bytes).contains("-----BEGIN")
+    {
+        let file = file.display();
+        return Err(error.context(format!("{file} is neither a CRL nor valid key successions")));
+    }
+    match registry.import_crl(&bytes).await? {
+        true => show!("Published the CRL."),
+        false => show!("This CRL, or a newer one, is already published."),
+    }
+    Ok(())
 }
 
 async fn resume(registry: &Registry) -> Result<()> {

@@ -14,18 +14,15 @@ pub(crate) mod database;
 pub(crate) mod explain;
 pub(crate) mod health;
 mod heartbeat;
-mod keys;
 pub(crate) mod notary;
 mod obfuscate;
 mod ping;
 mod recover;
-mod registration;
-mod rpc_ssl;
-pub(crate) mod trust;
+pub(crate) mod registration;
 mod verify;
 
 use std::io::{self, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -81,44 +78,49 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Validate the configuration and print the effective values
+    /// Check node.conf, and print each effective value with its source, except secrets
     ValidateConfiguration,
-    /// Generate the node's keys and have the network's doorman certify them. If the command is
-    /// interrupted, run it again
-    InitialRegistration(registration::Arguments),
-    /// List, add or remove the root certificates that the node trusts
-    Trust(trust::Arguments),
-    /// Write the node's signed node info file for other nodes' network maps, then exit. This confirms
-    /// a change of the node's addresses
+    /// Join a network: generate the node's keys and have the doorman certify them
+    ///
+    /// If the command is interrupted, run it again. For a node that is already registered, see
+    /// `quorate keys renew` and `quorate keys replace`.
+    Register(registration::Arguments),
+    /// Write the node's signed node info file for other nodes. This confirms a change of the node's
+    /// addresses
     GenerateNodeInfo,
     /// Delete the network map and the node infos from a stopped node's database. CRLs and the network
     /// parameters are kept
     ClearNetworkCache,
-    /// Obfuscate the values marked as `<encrypt{…}>` in a configuration file. Prints the result
-    /// unless --write is given
+    /// Obfuscate the passwords in a configuration file
+    ///
+    /// Obfuscates the values that are marked as `<encrypt{…}>`. Prints the result unless --write is
+    /// given.
     ObfuscateConfig(obfuscate::Arguments),
-    /// Issue new identity and TLS certificates from the node's CA. The TLS key is replaced and the
-    /// identity key is kept
-    RenewCertificates,
-    /// Generate a TLS certificate for the RPC server and a trust file for its clients
-    GenerateRpcSslSettings(rpc_ssl::Arguments),
-    /// Manage the node's keys in the configured hardware security module (HSM)
-    Hsm {
-        #[command(subcommand)]
-        command: keys::HsmCommand,
+    /// Show which of the node's instances are active, on standby or down
+    ///
+    /// Asks the instance that is running in the base directory.
+    Status {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
     },
-    /// Show the role of the instance that is running in the base directory, and all instances of its
-    /// node
-    Status,
-    /// Allow the standby in the base directory to take over when the lease expires
+    /// Let the standby in the base directory take over after the active instance has failed
+    ///
+    /// The standby takes over when the lease expires or is released. Rejected in hot-hot mode.
     Promote {
         /// Take over immediately. The current lease holder is fenced and can no longer write
         #[arg(long)]
         force: bool,
     },
-    /// Make the active instance in the base directory hand over to another instance
+    /// Planned failover: make the active instance in the base directory hand over to a standby
+    ///
+    /// Without a standby, the node is unavailable for 30 seconds, after which this instance
+    /// resumes. Rejected on a single instance and in hot-hot mode.
     Handover,
-    /// Choose the hot-warm instance that is active whenever it can be
+    /// Choose the hot-warm instance that is active whenever it can be (failback)
+    ///
+    /// The instance takes over once it has been running for failbackDelay. The choice survives
+    /// restarts.
     Prefer {
         /// A machine name, or MACHINE:DIRECTORY [default: the instance in the base directory]
         instance: Option<String>,
@@ -126,7 +128,16 @@ enum Command {
         #[arg(long, conflicts_with = "instance")]
         none: bool,
     },
-    /// Move an instance's work to the other instances, for maintenance
+    /// Move an instance's work to the other instances, for maintenance. This is not Corda's flow
+    /// draining mode
+    ///
+    /// The instance becomes a standby and closes its ports. It takes work again only if no other
+    /// instance can. The command returns at once, so wait until `quorate node status` shows a standby
+    /// before you stop it. The setting survives restarts.
+    ///
+    /// For Corda's flow draining mode, use `run setFlowsDrainingModeEnabled enabled: true` in
+    /// `quorate shell`. To finish the running flows before a shutdown, use `quorate node stop
+    /// --timeout`.
     Drain {
         /// A machine name, or MACHINE:DIRECTORY [default: the instance in the base directory]
         instance: Option<String>,
@@ -152,26 +163,46 @@ enum Command {
         /// Exit with 0 if a restart would not help. Use this in a probe that restarts the node
         #[arg(long)]
         liveness: bool,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
     },
-    /// Check that peers respond, or that notaries sign. Exits with code 1 if one of them fails, and
-    /// with code 2 if nothing could be checked
+    /// Check that peers respond, or that notaries sign
+    ///
+    /// Exits with code 1 if one of them fails, and with code 3 if nothing could be checked
     Ping(ping::Arguments),
     /// Back up the database, configuration, keys and network files of a running or stopped node
     Backup(backup::BackupArguments),
-    /// Restore a stopped node from a backup. The database stays quarantined until it is recovered
+    /// Load a backup into a stopped node. Afterwards, run `recover`
+    ///
+    /// The database stays quarantined until `quorate node recover` has run.
     Restore(backup::RestoreArguments),
-    /// Fetch the transactions that the database has lost from the other members, and lift the
-    /// quarantine. Exits with code 3 if something may still be missing
+    /// Fetch lost transactions from the other members and lift the quarantine, after a restore or a
+    /// loss of data
+    ///
+    /// Unfinished flows are ended, unless --fetch-only is given. Exits with code 3 if something may
+    /// still be missing
     Recover(recover::Arguments),
-    /// Verify every transaction, and the vault against them and the notaries. The node may be running.
-    /// Exits with code 1 if there is a fault, and with code 3 if something could not be checked
-    Verify,
-    /// Acknowledge the result of a recovery, or the members that have left. The node may be running
+    /// Check the integrity of the ledger and the vault, or of archive files
+    ///
+    /// Verifies every transaction, and the vault against them and the notaries. The node may be
+    /// running. Exits with code 1 if there is a fault, and with code 3 if something could not be
+    /// checked
+    Verify {
+        /// Check the checksums, IDs and signatures of these archive files instead. Needs no node
+        #[arg(long, value_name = "FILE", num_args = 1..)]
+        archive: Vec<PathBuf>,
+    },
+    /// Clear the health warning after a recovery, or confirm that members have left permanently
+    ///
+    /// The node may be running.
     Acknowledge {
         /// What to acknowledge
         subject: acknowledge::Subject,
     },
-    /// Move the old history that no live state needs from the database to files, while the node serves
+    /// Shrink the database: move old history to files while the node serves, or import it again
+    ///
+    /// Only history that no live state needs is moved.
     Archive(archive::Arguments),
     /// Collect the configuration, health, metrics and recent logs in one archive, without secrets
     SupportBundle(backup::BundleArguments),
@@ -208,10 +239,7 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
             service::print_valid_configuration(&configuration.findings);
             Ok(ExitCode::SUCCESS)
         }
-        Command::InitialRegistration(arguments) => {
-            Box::pin(registration::run(arguments, load()?)).await
-        }
-        Command::Trust(arguments) => trust::run(&arguments, load),
+        Command::Register(arguments) => Box::pin(registration::register(arguments, load()?)).await,
         Command::GenerateNodeInfo => {
             let file = quorate_node::write_node_info(&load()?, &Clock::system())?;
             show!("{}", file.display());
@@ -224,13 +252,7 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
             Ok(ExitCode::SUCCESS)
         }
         Command::ObfuscateConfig(arguments) => obfuscate::run(arguments, location),
-        Command::RenewCertificates => keys::renew(&load()?),
-        Command::GenerateRpcSslSettings(arguments) => {
-            // The configuration may be invalid until it has the settings that this prints.
-            rpc_ssl::run(&arguments, &location.base_dir()?)
-        }
-        Command::Hsm { command } => keys::run_hsm_command(&load()?, &command),
-        Command::Status => control::status(location).await,
+        Command::Status { json } => control::status(location, json).await,
         Command::Promote { force } => {
             control::change_role(location, async |node| node.promote(force).await).await
         }
@@ -254,14 +276,15 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
         }
         Command::Stop { timeout } => control::stop(location, timeout).await,
         Command::Recover(arguments) => recover::run(arguments, load()?, apps).await,
-        Command::Verify => recover::with_node_options(load()?, apps, verify::run).await,
+        Command::Verify { archive } if !archive.is_empty() => archive::verify(&archive).await,
+        Command::Verify { .. } => recover::with_node_options(load()?, apps, verify::run).await,
         Command::Archive(arguments) => Box::pin(archive::run(arguments, load)).await,
         Command::Acknowledge { subject } => {
             let run = async |node| acknowledge::run(subject, node).await;
             recover::with_node_options(load()?, apps, run).await
         }
-        Command::Health { liveness } => Ok(health::run(location, liveness).await),
-        Command::Ping(arguments) => Ok(ping::run(arguments, location).await),
+        Command::Health { liveness, json } => Ok(health::run(location, liveness, json).await),
+        Command::Ping(arguments) => ping::run(arguments, location).await,
         Command::Backup(arguments) => backup::back_up(&arguments, &load()?).await,
         Command::Restore(arguments) => backup::restore(&arguments, location, load, apps).await,
         Command::SupportBundle(arguments) => {

@@ -8,7 +8,6 @@
 //! `status` reports on a running orderer. `preflight` and `export` migrate from and to Fabric.
 
 mod backup;
-pub(crate) mod crypto;
 mod migrate;
 mod prune;
 mod status;
@@ -34,10 +33,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
 
 use crate::channel::load_client_tls;
+use crate::exit::Exit;
 use crate::service;
-
-/// When invoked under this name, the binary behaves as `quorate orderer`.
-const BINARY_ALIAS: &str = "orderer";
 
 /// Timeout for a graceful shutdown. Exceeding it loses no data, because the next start recovers as
 /// it would after a crash.
@@ -57,10 +54,6 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Start the orderer (the default if no subcommand is given)
-    Start,
-    /// Show the version
-    Version,
     /// Show the status of a running orderer and its channels
     Status(status::Arguments),
     /// Verify the hashes and signatures of stored blocks, without needing a running orderer
@@ -69,22 +62,12 @@ enum Command {
     Backup(backup::BackupArguments),
     /// Restore ledgers from a backup, unless that would fork the chain. The orderer must be stopped
     Restore(backup::RestoreArguments),
-    /// Move a channel's oldest blocks to an archive
+    /// Free disk space: move a channel's oldest blocks to an archive
     Prune(prune::Arguments),
     /// List what Quorate would not serve in a Fabric orderer's installation. Changes nothing
     Preflight,
     /// Convert the directories in place for Fabric's orderer. The orderer must be stopped
     Export(migrate::ExportArguments),
-}
-
-/// If the binary was invoked under the name `orderer`, returns its arguments rewritten as a
-/// `quorate orderer` command line.
-pub(crate) fn arguments_if_invoked_as_orderer() -> Option<Vec<std::ffi::OsString>> {
-    let mut arguments = std::env::args_os();
-    let program = arguments.next()?;
-    let invoked_as = Path::new(&program).file_stem()?;
-    let command = ["quorate".into(), BINARY_ALIAS.into()];
-    (invoked_as == BINARY_ALIAS).then(|| command.into_iter().chain(arguments).collect())
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
@@ -97,13 +80,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         Some(Command::Prune(prune)) => return prune::run(&prune, &environment).await,
         Some(Command::Preflight) => return migrate::preflight(&environment).await,
         Some(Command::Export(export)) => return migrate::export(&export, &environment),
-        Some(Command::Version) => {
-            let version = crate::RELEASE;
-            let commit = crate::REVISION;
-            show!("orderer:\n Version: {version}\n Commit SHA: {commit}");
-            return Ok(ExitCode::SUCCESS);
-        }
-        Some(Command::Start) | None => {}
+        None => {}
     }
     let loaded = match arguments.config_path {
         Some(_) => config::load(&environment),
@@ -115,7 +92,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
             // Scripts depend on this wording, which is that of Fabric's orderer.
             let reason = error_chain(&reason);
             let _ = writeln!(io::stderr(), "failed to parse config: {reason}");
-            return Ok(ExitCode::FAILURE);
+            return Ok(Exit::Misconfigured.into());
         }
     };
     let registry = Metrics::new();
@@ -162,7 +139,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         Err(reason) => {
             error!(target: LOG_TARGET, "The orderer cannot start: {}", error_chain(&reason));
             tasks.stop(STOP_TIMEOUT).await;
-            return Ok(ExitCode::FAILURE);
+            return Ok(Exit::Failed.unless_misconfigured(&reason).into());
         }
     };
     service::notify_ready("serving");

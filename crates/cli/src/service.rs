@@ -1,4 +1,4 @@
-//! The interface between a server process and whatever runs it: exit codes, signals, systemd
+//! The interface between a server process and whatever runs it: signals, systemd
 //! notifications, reserved environment variables and console output at startup.
 
 use std::io::IsTerminal as _;
@@ -10,11 +10,6 @@ use quorate_runtime::{ShutdownReason, Tasks};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{SignalKind, signal};
-
-/// The exit code of a misconfigured node or firewall. Restarting it will not help.
-pub(crate) const MISCONFIGURED: u8 = 78;
-/// The exit code of a node that is configured to exit because another instance is already active.
-pub(crate) const LEASE_HELD: u8 = 75;
 
 /// The environment variable for the configuration obfuscation seed. This and the passphrase
 /// variable have the same names as in Corda.

@@ -10,6 +10,7 @@
 
 mod supervisor;
 
+use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -30,11 +31,10 @@ use tokio::time::sleep_until;
 use self::supervisor::{
     Action, ChildExit, Event, MAX_RESTARTS, Outcome, Supervisor, SupervisorLimits,
 };
+use crate::exit::Exit;
 use crate::node::{self, health::NodeHealth};
-use crate::service::{LEASE_HELD, MISCONFIGURED, or_pending};
-
-/// The exit code when the watchdog exceeds its restart limit.
-const GAVE_UP: u8 = 69;
+use crate::service::or_pending;
+use crate::spellings::{self, Translation};
 
 /// Added to the signal number to form the exit code for a process killed by a signal, as shells do.
 const SIGNAL_EXIT_BASE: u8 = 128;
@@ -124,15 +124,19 @@ pub(crate) async fn run(arguments: Arguments, parser: clap::Command) -> Result<E
         Outcome::Stopped(ChildExit::Signal(signal)) => {
             u8::try_from(signal).map_or(SIGNAL_EXIT_BASE, |signal| SIGNAL_EXIT_BASE | signal)
         }
-        Outcome::GaveUp => GAVE_UP,
-        Outcome::Misconfigured => MISCONFIGURED,
-        Outcome::LeaseHeld => LEASE_HELD,
+        Outcome::GaveUp => Exit::GaveUp.code(),
+        Outcome::Misconfigured => Exit::Misconfigured.code(),
+        Outcome::LeaseHeld => Exit::LeaseHeld.code(),
     }))
 }
 
 /// Extracts the node's base directory from a `quorate node` command line.
 fn base_directory_from_command(parser: clap::Command, command: &[String]) -> Result<PathBuf> {
-    let matches = parser.try_get_matches_from(command).context(
+    let mut words = Vec::from_iter(command.iter().map(OsString::from));
+    if let Translation::Run(translated) = spellings::translate(&parser, words.clone()) {
+        words = translated;
+    }
+    let matches = parser.try_get_matches_from(words).context(
         "the command is not a valid quorate command; pass the node's base directory explicitly: \
          quorate watchdog --base-directory DIR -- …",
     )?;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_identity::{CertRole, CertificatePath, Csr, X500Name};
+use quorate_identity::{CertRole, CertificatePath, Csr, PartyName, ResolveError, X500Name};
 use quorate_runtime::Entropy;
 use quorate_storage::network::{Filter, Session};
 pub use quorate_storage::network::{Request, Status};
@@ -288,9 +288,9 @@ pub async fn list(registry: &Registry) -> Result<Vec<Review>, Error> {
 }
 
 pub(crate) async fn by_id(session: &mut Session, id: &str) -> Result<Request, Error> {
-    let found = match hex::decode_to_slice(id, &mut [0; ID_BYTES]) {
-        Ok(()) => session.requests(Filter::Id(id)).await?.pop(),
-        Err(_) => None,
+    let found = match is_id(id) {
+        true => session.requests(Filter::Id(id)).await?.pop(),
+        false => None,
     };
     let reason = "there is no certificate request with this id; if it has expired, submit it again";
     found.ok_or_else(|| Error::NotFound(reason.into()))
@@ -301,15 +301,45 @@ fn wrong_status(request: &Request) -> Error {
     Error::Conflict(format!("the request {id} for {name} is {}", status.as_str()))
 }
 
+fn is_id(text: &str) -> bool {
+    hex::decode_to_slice(text, &mut [0; ID_BYTES]).is_ok()
+}
+
+/// Resolves a legal name or an organisation among the certified names and, with `includes_pending`,
+/// the requested ones. Certified names always count, so that a non-member's request is not taken for
+/// a member's renewal.
+async fn resolve_name(
+    session: &mut Session,
+    text: &str,
+    includes_pending: bool,
+) -> Result<X500Name, Error> {
+    let name: PartyName = text.parse().map_err(Error::invalid)?;
+    if let PartyName::Legal(name) = name {
+        return Ok(name);
+    }
+    let mut requests = session.requests(Filter::All).await?;
+    requests.retain(|request| match request.status {
+        Status::Approved(_) | Status::Revoked(_) => true,
+        Status::Pending => includes_pending,
+        Status::Rejected(_) => false,
+    });
+    name.resolve(requests.iter().map(|it| &it.name)).map_err(|error| match error {
+        ResolveError::Unknown { .. } => {
+            Error::NotFound(format!("there is no certificate request with this id, and {error}"))
+        }
+        ResolveError::Ambiguous { .. } => Error::Conflict(error.to_string()),
+    })
+}
+
 async fn find_pending(session: &mut Session, id_or_name: &str) -> Result<Request, Error> {
-    if !id_or_name.contains('=') {
+    if is_id(id_or_name) {
         let request = by_id(session, id_or_name).await?;
         return match request.status {
             Status::Pending => Ok(request),
             _ => Err(wrong_status(&request)),
         };
     }
-    let name: X500Name = id_or_name.parse().map_err(Error::invalid)?;
+    let name = resolve_name(session, id_or_name, true).await?;
     let mut requests = session.requests(Filter::Name(&name)).await?;
     requests.retain(|request| request.status == Status::Pending);
     match requests.len() {
@@ -393,12 +423,12 @@ pub async fn reject(
 /// Returns the certificates of an approved request, or the newest ones of a name.
 pub async fn certificates(registry: &Registry, id_or_name: &str) -> Result<CertificatePath, Error> {
     let mut session = registry.read().await?;
-    let request = if id_or_name.contains('=') {
-        let name: X500Name = id_or_name.parse().map_err(Error::invalid)?;
+    let request = if is_id(id_or_name) {
+        by_id(&mut session, id_or_name).await?
+    } else {
+        let name = resolve_name(&mut session, id_or_name, false).await?;
         let newest = session.requests(Filter::Approved(&name)).await?.pop();
         newest.ok_or_else(|| Error::NotFound(format!("no request is approved for {name}")))?
-    } else {
-        by_id(&mut session, id_or_name).await?
     };
     match request.status {
         Status::Approved(path) => Ok(path),

@@ -198,7 +198,7 @@ fn issued_path(path: &CertificatePath) -> Result<CertificatePath, Error> {
 
 fn not_certified(name: &X500Name) -> Error {
     Error::Forbidden(format!(
-        "this doorman has not certified {name}; register with `quorate node initial-registration`"
+        "this doorman has not certified {name}; register with `quorate node register`"
     ))
 }
 

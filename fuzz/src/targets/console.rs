@@ -229,8 +229,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         format!("sPOST /console/logout\n{FORM}"),
         format!(
             "sPOST /console/start?flow=app.Pay\n{FORM}\n\nclient_id=1&incarnation=0&\
-             arguments.to={markup}&arguments.count=1&arguments.urgent=true&arguments.tags=a%0Ab&\
-             arguments.terms={{}}&arguments.other=x"
+             arguments.to=member&arguments.count=1&arguments.urgent=true&arguments.tags=a%0Ab&\
+             arguments.terms={{}}&arguments.other={markup}"
         ),
     ];
     let token =

@@ -17,8 +17,6 @@ use quorate_orderer_admin::inspect::Document;
 const MAX_FILE_BYTES: u64 = 256 * 1024 * 1024;
 /// The policy that a block's signatures must satisfy.
 const BLOCK_VALIDATION: &str = "/Channel/Orderer/BlockValidation";
-/// The exit code for a block that fails verification.
-const NOT_VERIFIED: u8 = 2;
 
 /// What a successful verification has established.
 enum Evidence {
@@ -36,7 +34,7 @@ pub(super) struct Arguments {
     #[arg(long)]
     json: bool,
     /// Verify the block's hash and signatures against the policy in this configuration block. Exits
-    /// with code 2 if verification fails
+    /// with code 1 if verification fails
     #[arg(long, value_name = "CONFIG_BLOCK")]
     verify_with: Option<PathBuf>,
 }
@@ -67,7 +65,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         }
         Some(Err(reason)) => {
             eprintln!("NOT VERIFIED: {reason}");
-            ExitCode::from(NOT_VERIFIED)
+            ExitCode::FAILURE
         }
     })
 }

@@ -1,4 +1,4 @@
-//! `quorate channel join | list | info | remove`: manages an orderer's channels through the channel
+//! `quorate channel join | list | remove`: manages an orderer's channels through the channel
 //! participation API on its admin endpoint.
 
 use std::path::PathBuf;
@@ -15,6 +15,9 @@ use super::{load_client_tls, read_file};
 #[derive(Subcommand)]
 pub(super) enum Command {
     /// Join an orderer to the channel of a configuration block
+    ///
+    /// This does not make it a consenter. To add an orderer to a running channel, use `quorate channel
+    /// consenter add --join`.
     Join {
         #[command(flatten)]
         orderer: AdminArgs,
@@ -22,18 +25,13 @@ pub(super) enum Command {
         #[arg(short = 'b', long)]
         config_block: PathBuf,
     },
-    /// List the channels of an orderer
+    /// List the channels of an orderer, or show its role, status and height in one of them
     List {
         #[command(flatten)]
         orderer: AdminArgs,
-    },
-    /// Show an orderer's role and status in a channel
-    Info {
-        #[command(flatten)]
-        orderer: AdminArgs,
-        /// Channel name
+        /// Show the details of this channel
         #[arg(short = 'c', long = "channelID", visible_alias = "channel-id")]
-        channel: String,
+        channel: Option<String>,
     },
     /// Remove an orderer from a channel and delete its copy of the channel's data
     Remove {
@@ -102,11 +100,11 @@ pub(super) async fn run(command: Command) -> Result<ExitCode> {
             let joined = orderer.client()?.join(&block).await?;
             orderer.print_response(&joined, &format!("joined {}", format_channel(&joined)))
         }
-        Command::List { orderer } => {
+        Command::List { orderer, channel: None } => {
             let channels = orderer.client()?.list().await?;
             orderer.print_response(&channels, &format_channel_list(&channels))
         }
-        Command::Info { orderer, channel } => {
+        Command::List { orderer, channel: Some(channel) } => {
             let info = orderer.client()?.info(&channel).await?;
             orderer.print_response(&info, &format_channel(&info))
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use clap::Args;
 use quorate_flow::App;
-use quorate_identity::X500Name;
+use quorate_identity::PartyName;
 use quorate_ledger::Timestamp;
 use quorate_node_bootstrap::{BootstrapOptions, ProposalOptions, bootstrap};
 use quorate_node_config::read_contract_policy;
@@ -21,10 +21,10 @@ pub(super) struct Arguments {
     dir: PathBuf,
     /// Make this identity in a `nodeInfo-*` file a non-validating notary
     #[arg(long, value_name = "NAME")]
-    notary: Vec<X500Name>,
+    notary: Vec<PartyName>,
     /// Make this identity in a `nodeInfo-*` file a validating notary
     #[arg(long, value_name = "NAME")]
-    validating_notary: Vec<X500Name>,
+    validating_notary: Vec<PartyName>,
     /// Minimum platform version that a node needs to participate
     #[arg(long)]
     minimum_platform_version: Option<u32>,
@@ -48,7 +48,7 @@ pub(super) struct Arguments {
     /// Distrust all signatures of this former notary, including past ones. This invalidates
     /// every state that has ever used it. With --notary-history, distrust only its earlier history
     #[arg(long, value_name = "NAME")]
-    distrust_notary: Vec<X500Name>,
+    distrust_notary: Vec<PartyName>,
     /// Propose the changed parameters instead of applying them immediately. Nodes can accept
     /// them until this time, such as 2027-01-31T02:00:00Z, when they take effect
     #[arg(long, value_name = "TIME")]

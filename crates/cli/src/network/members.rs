@@ -1,16 +1,15 @@
-//! `quorate network members`, `revoke` and `import-crl`.
+//! `quorate network members` and `revoke`.
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use quorate_identity::{UnixTime, X500Name};
+use quorate_identity::{PartyName, UnixTime, X500Name};
 use quorate_network_services::Registry;
 use quorate_network_services::members::{self, Member};
 use serde_json::{Value, json};
 
-use super::{ServiceLocation, print_table, read_document};
+use super::{ServiceLocation, print_table};
 
 #[derive(Args)]
 pub(super) struct ListArguments {
@@ -25,19 +24,11 @@ pub(super) struct ListArguments {
 pub(super) struct RevokeArguments {
     #[command(flatten)]
     location: ServiceLocation,
-    /// Legal name of the member or service identity
-    name: X500Name,
+    /// Legal name or organisation of the member or service identity
+    name: PartyName,
     /// Revoke the member even if it provides a notary
     #[arg(long)]
     force: bool,
-}
-
-#[derive(Args)]
-pub(super) struct ImportCrlArguments {
-    #[command(flatten)]
-    location: ServiceLocation,
-    /// CRL in PEM or DER, such as the output of `quorate network root revoke`
-    file: PathBuf,
 }
 
 pub(super) async fn list(arguments: ListArguments) -> Result<ExitCode> {
@@ -69,30 +60,25 @@ fn describe(member: &Member, registry: &Registry) -> Value {
     })
 }
 
+/// Returns all certified names. Revoked ones count, so that a repeated command never selects another
+/// member of the same organisation.
+pub(super) async fn certified_names(registry: &Registry) -> Result<Vec<X500Name>> {
+    Ok(members::list(registry).await?.into_iter().map(|it| it.request.name).collect())
+}
+
 pub(super) async fn revoke(arguments: RevokeArguments) -> Result<ExitCode> {
     let RevokeArguments { location, name, force } = arguments;
     let command = async |registry: &Registry| {
+        let name = name.resolve(&certified_names(registry).await?)?;
         let revoked = members::revoke(registry, &name, force).await?;
         show!("Revoked {name} (certificates: {})", revoked.certificates);
         ensure!(
             revoked.without_crl == 0,
             "nodes still accept {} of them, because a retired doorman issued them; revoke that \
-             doorman with `quorate network root revoke` and `quorate network import-crl`",
+             doorman with `quorate network root revoke` and `quorate network publish`",
             revoked.without_crl
         );
         Ok(())
     };
     location.run(command).await
-}
-
-pub(super) async fn import_crl(arguments: ImportCrlArguments) -> Result<ExitCode> {
-    let file = read_document(&arguments.file)?;
-    let command = async |registry: &Registry| {
-        match registry.import_crl(&file).await? {
-            true => show!("Published the CRL."),
-            false => show!("This CRL, or a newer one, is already published."),
-        }
-        Ok(())
-    };
-    arguments.location.run(command).await
 }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
-use quorate_identity::X500Name;
+use quorate_identity::{PartyName, X500Name};
 use quorate_ledger::Timestamp;
 use quorate_ledger::network::{NetworkParameters, SignedNodeInfo};
 use quorate_network_services::Registry;
@@ -39,14 +39,14 @@ enum Command {
         values: Values,
         /// Notary to remove, which needs --notary-history. Its states must then move to its successor
         #[arg(long, value_name = "NAME")]
-        remove_notary: Vec<X500Name>,
+        remove_notary: Vec<PartyName>,
         /// Final history of a notary that is removed, as written by `quorate notary retire`
         #[arg(long, value_name = "DIR")]
         notary_history: Vec<PathBuf>,
         /// Distrust all signatures of this former notary, including past ones. This invalidates
         /// every state that has ever used it. With --notary-history, distrust only its earlier history
         #[arg(long, value_name = "NAME")]
-        distrust_notary: Vec<X500Name>,
+        distrust_notary: Vec<PartyName>,
         /// Description of the change, for the operators who must accept it
         #[arg(long)]
         description: String,
@@ -87,11 +87,11 @@ struct Values {
 }
 
 impl Values {
-    fn changes(&self) -> Result<Changes> {
+    async fn changes(&self, registry: &Registry) -> Result<Changes> {
         let mut notaries = Vec::new();
         for (arguments, validating) in [(&self.notary, false), (&self.validating_notary, true)] {
             for argument in arguments {
-                notaries.push((notary(argument)?, validating));
+                notaries.push((notary(argument, registry).await?, validating));
             }
         }
         Ok(Changes {
@@ -106,14 +106,29 @@ impl Values {
     }
 }
 
-fn notary(argument: &str) -> Result<Notary> {
+async fn notary(argument: &str, registry: &Registry) -> Result<Notary> {
     let path = Path::new(argument);
-    if argument.contains('=') && !path.exists() {
-        return Ok(Notary::Name(argument.parse()?));
+    // A node's base directory is often named after its organisation.
+    if !path.exists() || path.is_dir() {
+        let known = super::members::certified_names(registry).await?;
+        let name = argument.parse::<PartyName>()?.resolve(&known);
+        return Ok(Notary::Name(name.with_context(|| format!("there is no file {argument}"))?));
     }
     let signed = SignedNodeInfo::decode(&read_document(path)?);
     let signed = signed.with_context(|| format!("{argument} is not a node info file"))?;
     Ok(Notary::NodeInfo(signed))
+}
+
+/// Resolves `names` among the current and former notaries.
+async fn resolve_notaries(registry: &Registry, names: &[PartyName]) -> Result<Vec<X500Name>> {
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
+    let parameters = parameters::show(registry).await?.parameters;
+    let current = parameters.notaries.into_iter().map(|it| it.identity.name);
+    let former = parameters.former_notaries.into_iter().map(|it| it.identity.name);
+    let known = Vec::from_iter(current.chain(former));
+    names.iter().map(|name| Ok(name.resolve(&known)?)).collect()
 }
 
 pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
@@ -129,7 +144,7 @@ async fn execute(registry: &Registry, command: Command) -> Result<()> {
             show!("{}", OutputFormat::Yaml.render(&overview));
         }
         Command::Set(values) => {
-            report("Set", &parameters::set(registry, &values.changes()?).await?)
+            report("Set", &parameters::set(registry, &values.changes(registry).await?).await?)
         }
         Command::Propose {
             values,
@@ -140,13 +155,19 @@ async fn execute(registry: &Registry, command: Command) -> Result<()> {
             deadline,
         } => {
             let changes = Changes {
-                removed_notaries: remove_notary,
+                removed_notaries: resolve_notaries(registry, &remove_notary).await?,
                 notary_histories: super::open_histories(&notary_history)?,
-                distrusted_notaries: distrust_notary,
-                ..values.changes()?
+                distrusted_notaries: resolve_notaries(registry, &distrust_notary).await?,
+                ..values.changes(registry).await?
             };
             let proposed = parameters::propose(registry, &changes, &description, deadline).await?;
             report("Proposed", &proposed);
+            for name in &changes.removed_notaries {
+                show!("removed notary: {name}");
+            }
+            for name in &changes.distrusted_notaries {
+                show!("distrusted notary: {name}");
+            }
         }
         Command::Cancel => {
             parameters::cancel(registry).await?;
@@ -167,6 +188,9 @@ fn report(action: &str, parameters: &NetworkParameters) {
     let epoch = parameters.epoch;
     let hash = parameters.hash();
     show!("{action} the network parameters of epoch {epoch}, hash {hash}");
+    for notary in &parameters.notaries {
+        show!("notary: {}", notary.identity.name);
+    }
     for notary in &parameters.former_notaries {
         show!("former notary: {notary}");
     }

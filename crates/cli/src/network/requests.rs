@@ -33,7 +33,7 @@ enum Command {
     },
     /// Issue certificates. First confirm the request id with the applicant
     Approve {
-        /// Request ids, or legal names for which exactly one request is pending
+        /// Request ids, or legal names or organisations for which exactly one request is pending
         #[arg(required = true, value_name = "REQUEST")]
         requests: Vec<String>,
         /// Approve a name even if it looks like a certified one
@@ -43,7 +43,7 @@ enum Command {
     /// Reject pending requests
     #[command(group(ArgGroup::new("selection").required(true)))]
     Reject {
-        /// Request ids, or legal names for which exactly one request is pending
+        /// Request ids, or legal names or organisations for which exactly one request is pending
         #[arg(group = "selection", value_name = "REQUEST")]
         requests: Vec<String>,
         /// Reject all pending requests from this client, as `list` shows it
@@ -58,14 +58,14 @@ enum Command {
     },
     /// Add a request from a file, and print its id
     Submit {
-        /// CSR in PEM or DER, from `quorate node initial-registration --csr-out`
+        /// CSR in PEM or DER, from `quorate node register --csr-out`
         file: PathBuf,
     },
     /// Write the certificates of an approved request to a PEM file
     Export {
-        /// Request id, or a legal name for its newest certificate
+        /// Request id, or a legal name or organisation for its newest certificate
         request: String,
-        /// File to write, for `quorate node initial-registration --certificates`
+        /// File to write, for `quorate node register --certificates`
         #[arg(long)]
         out: PathBuf,
     },

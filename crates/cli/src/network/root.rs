@@ -17,8 +17,8 @@ use quorate_runtime::Secret;
 use super::key_successions::{describe_keys, read_request};
 use super::read_document;
 use crate::node::configuration::load_options;
-use crate::node::trust::describe;
 use crate::password_file;
+use crate::roots::describe;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -120,7 +120,7 @@ pub(super) fn run(command: Command) -> Result<ExitCode> {
                 show!("Serial {} was revoked at {}.", entry.serial, entry.time);
             }
             show!(
-                "Wrote {}, which expires at {}. Publish a copy with `quorate network import-crl`.",
+                "Wrote {}, which expires at {}. Publish a copy with `quorate network publish`.",
                 location.dir.join(CRL_FILE).display(),
                 crl.next_update()
             );
@@ -136,7 +136,7 @@ pub(super) fn run(command: Command) -> Result<ExitCode> {
                 show!("Key succession {}: {}", content.number, describe_keys(&content.request()));
             }
             show!(
-                "Wrote {}. Publish a copy with `quorate network key-successions import`.",
+                "Wrote {}. Publish a copy with `quorate network publish`.",
                 location.dir.join(KEY_SUCCESSIONS_FILE).display()
             );
         }

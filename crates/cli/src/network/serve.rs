@@ -18,7 +18,8 @@ use quorate_runtime::{Clock, Tasks, http, in_use};
 use sd_notify::NotifyState;
 
 use super::ServiceLocation;
-use crate::service::{self, MISCONFIGURED};
+use crate::exit::Exit;
+use crate::service;
 
 /// Timeout for finishing requests at shutdown. Clients retry a request that is cut off.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -80,7 +81,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
 
 fn report_misconfiguration(error: &(dyn std::error::Error + 'static)) -> ExitCode {
     eprintln!("quorate: {}", error_chain(error));
-    ExitCode::from(MISCONFIGURED)
+    Exit::Misconfigured.into()
 }
 
 async fn start(

@@ -5,14 +5,14 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
-use quorate_identity::X500Name;
+use quorate_identity::{CertificatePath, X500Name};
 use quorate_network_services::root::write_public;
 use quorate_network_services::signers::{self, KEY_STORE, SignerInfo, State};
 
 use super::ServiceLocation;
 use super::root::{describe_request, read_certificates};
-use crate::node::trust::describe;
 use crate::now;
+use crate::roots::describe;
 
 #[derive(Args)]
 pub(super) struct Arguments {
@@ -40,7 +40,11 @@ enum Command {
         certificates: Vec<PathBuf>,
     },
     /// List the pending, current and former signers
-    List,
+    List {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
     /// Remove a former doorman after its members have renewed. It then signs no more CRLs
     Retire {
         /// ID from `network signers list`
@@ -70,7 +74,10 @@ pub(super) fn run(arguments: Arguments) -> Result<ExitCode> {
             let root = describe(&signers.trust().roots()[0]);
             show!("Imported the signers under the root {root}\n{next_step}");
         }
-        Command::List => signers::list(&options)?.iter().for_each(print),
+        Command::List { json: true } => {
+            crate::print_json(&Vec::from_iter(signers::list(&options)?.iter().map(to_json)))?;
+        }
+        Command::List { json: false } => signers::list(&options)?.iter().for_each(print),
         Command::Retire { id } => {
             signers::retire(&options, &id)?;
             show!(
@@ -82,12 +89,29 @@ pub(super) fn run(arguments: Arguments) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn print(signer: &SignerInfo) {
-    let (state, path) = match &signer.state {
+fn state_and_path(signer: &SignerInfo) -> (&'static str, Option<&CertificatePath>) {
+    match &signer.state {
         State::Pending => ("pending", None),
         State::Current(path) => ("current", Some(path)),
         State::Former(path) => ("former", Some(path)),
-    };
+    }
+}
+
+fn to_json(signer: &SignerInfo) -> serde_json::Value {
+    let (state, path) = state_and_path(signer);
+    serde_json::json!({
+        "id": signer.id,
+        "role": signer.role.as_str(),
+        "state": state,
+        "inHsm": signer.in_hsm,
+        "name": path.map(CertificatePath::name),
+        "serial": path.map(|path| path.leaf().serial().to_string()),
+        "expires": path.map(|path| path.expires_at().to_string()),
+    })
+}
+
+fn print(signer: &SignerInfo) {
+    let (state, path) = state_and_path(signer);
     show!("{} {} {state}", signer.id, signer.role.as_str());
     show!("  key in:  {}", if signer.in_hsm { "HSM" } else { KEY_STORE });
     if let Some(path) = path {

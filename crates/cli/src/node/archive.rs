@@ -1,4 +1,4 @@
-//! `quorate node archive`, and its subcommands `verify` and `import`.
+//! `quorate node archive`, its subcommand `import`, and `quorate node verify --archive`.
 
 use std::path::{PathBuf, absolute};
 use std::process::ExitCode;
@@ -12,7 +12,9 @@ use quorate_node_archive::{Job, JobState, Task, VerifiedArchive};
 use quorate_node_config::NodeConfiguration;
 use quorate_node_maintenance::{Period, ScheduledArchive};
 use quorate_storage::{DatabaseUrl, Store, migrate};
+use serde_json::{Value, json};
 
+use crate::exit::Exit;
 use crate::progress::Progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -42,18 +44,15 @@ pub(super) struct Arguments {
     /// Stop the current job. What it has archived or imported until then remains so
     #[arg(long, conflicts_with_all = ["to", "keep", "keep_from", "dry_run"])]
     cancel: bool,
+    /// Print the job as JSON once it has finished
+    #[arg(long, conflicts_with_all = ["dry_run", "cancel"])]
+    json: bool,
     #[command(subcommand)]
     command: Option<Command>,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// Check the checksums, IDs and signatures of archive files. Needs no node
-    Verify {
-        /// The archive files
-        #[arg(required = true, value_name = "FILE")]
-        files: Vec<PathBuf>,
-    },
     /// Put archived history back into the node that pruned it
     Import {
         /// The archive files, in any order
@@ -62,8 +61,6 @@ enum Command {
     },
 }
 
-/// Runs the command. `load` reads the node's configuration, and is not called for `verify`, which
-/// works without a node.
 pub(super) async fn run(
     arguments: Arguments,
     load: impl FnOnce() -> Result<NodeConfiguration>,
@@ -71,16 +68,13 @@ pub(super) async fn run(
     let has_cutoff = arguments.keep.is_some() || arguments.keep_from.is_some();
     let has_task = arguments.dry_run || arguments.to.is_some();
     if arguments.command.is_some() && (has_task || has_cutoff || arguments.cancel) {
-        bail!(
-            "--dry-run, --to, --keep, --keep-from and --cancel cannot be used with `verify` or `import`"
-        )
+        let options = "--dry-run, --to, --keep, --keep-from and --cancel";
+        eprintln!("quorate: {options} cannot be used with `import`");
+        return Ok(Exit::Usage.into());
     }
     if has_cutoff && !has_task {
-        bail!("name the directory for the archive with --to, or pass --dry-run");
-    }
-    if let Some(Command::Verify { files }) = &arguments.command {
-        verify(files).await?;
-        return Ok(ExitCode::SUCCESS);
+        eprintln!("quorate: name the directory for the archive with --to, or pass --dry-run");
+        return Ok(Exit::Usage.into());
     }
     let options = load()?.database.store_options();
     if let DatabaseUrl::Sqlite { path } = &options.url {
@@ -120,7 +114,16 @@ async fn run_with(store: &Store, arguments: Arguments) -> Result<()> {
         let hint = "this node has never archived; name a directory with --to, or pass --dry-run";
         Job::load(store).await?.context(hint)?
     };
-    report(store, &follow(store, job).await?).await
+    let job = follow(store, job, arguments.json).await?;
+    match arguments.json {
+        true => crate::print_json(&to_json(store, &job).await?)?,
+        false => report(store, &job).await?,
+    }
+    match &job.state {
+        JobState::Failed(error) => bail!("{error}"),
+        JobState::Cancelled => bail!("the job was cancelled"),
+        _ => Ok(()),
+    }
 }
 
 async fn dry_run(store: &Store, cutoff: Timestamp) -> Result<()> {
@@ -144,8 +147,9 @@ async fn dry_run(store: &Store, cutoff: Timestamp) -> Result<()> {
     Ok(())
 }
 
-/// Shows the progress of `job`, and returns it once it has finished.
-async fn follow(store: &Store, mut job: Job) -> Result<Job> {
+/// Shows the progress of `job`, and returns it once it has finished. With `json`, prints nothing to
+/// standard output.
+async fn follow(store: &Store, mut job: Job, json: bool) -> Result<Job> {
     let progress = Progress::new();
     let mut unchanged_polls = 0;
     while !job.is_finished() {
@@ -153,7 +157,7 @@ async fn follow(store: &Store, mut job: Job) -> Result<Job> {
             progress.update(&current.stage, current.done, current.total);
         }
         unchanged_polls += 1;
-        if unchanged_polls == POLLS_UNTIL_NOTICE {
+        if unchanged_polls == POLLS_UNTIL_NOTICE && !json {
             progress.print(
                 "Waiting for an active instance to work on the job. If you interrupt this command, \
                  the job continues.",
@@ -173,6 +177,30 @@ async fn follow(store: &Store, mut job: Job) -> Result<Job> {
         job = stored;
     }
     Ok(job)
+}
+
+async fn to_json(store: &Store, job: &Job) -> Result<Value> {
+    let mut value = match &job.state {
+        JobState::Waiting => json!({ "state": "waiting" }),
+        JobState::Running(_) => json!({ "state": "running" }),
+        JobState::Archived { kept } => json!({ "state": "archived", "kept": kept }),
+        JobState::Imported { transactions, forgeries } => {
+            json!({ "state": "imported", "imported": transactions, "forgeries": forgeries })
+        }
+        JobState::Failed(error) => json!({ "state": "failed", "error": error }),
+        JobState::Cancelled => json!({ "state": "cancelled" }),
+    };
+    value["submittedAt"] = json!(job.submitted_at);
+    if let Task::Archive { cutoff, .. } = job.task {
+        let files = job.files(store).await?;
+        value["keepFrom"] = json!(cutoff);
+        value["pruned"] = files.iter().map(|file| file.pruned).sum::<u64>().into();
+        let files = files.iter().map(|file| {
+            json!({ "path": file.path, "instance": file.instance, "sha256": file.checksum.to_string() })
+        });
+        value["files"] = files.collect();
+    }
+    Ok(value)
 }
 
 async fn report(store: &Store, job: &Job) -> Result<()> {
@@ -196,21 +224,16 @@ async fn report(store: &Store, job: &Job) -> Result<()> {
             show!("Later backups lack this history. Copy each file to another site, and keep it.");
         }
     }
-    match &job.state {
-        JobState::Imported { transactions, forgeries } => {
-            show!("Imported {transactions} transaction(s).");
-            if *forgeries > 0 {
-                show!("Left out {forgeries} that contradict the history of a retired notary.");
-            }
-            Ok(())
+    if let JobState::Imported { transactions, forgeries } = job.state {
+        show!("Imported {transactions} transaction(s).");
+        if forgeries > 0 {
+            show!("Left out {forgeries} that contradict the history of a retired notary.");
         }
-        JobState::Failed(error) => bail!("{error}"),
-        JobState::Cancelled => bail!("the job was cancelled"),
-        _ => Ok(()),
     }
+    Ok(())
 }
 
-async fn verify(files: &[PathBuf]) -> Result<()> {
+pub(super) async fn verify(files: &[PathBuf]) -> Result<ExitCode> {
     for file in files {
         let progress = Progress::bytes();
         let on_progress = |done, total| {
@@ -221,7 +244,7 @@ async fn verify(files: &[PathBuf]) -> Result<()> {
         drop(progress);
         print_file(&verified);
     }
-    Ok(())
+    Ok(ExitCode::SUCCESS)
 }
 
 fn print_kept(kept: u64, cutoff: Timestamp) {

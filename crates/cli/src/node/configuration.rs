@@ -16,10 +16,10 @@ use crate::service::{PASSPHRASE_VARIABLE, RESERVED_VARIABLES, SEED_VARIABLE};
 
 /// Options that locate and load a node's configuration.
 #[derive(Args, Clone)]
-pub(super) struct NodeLocation {
+pub(crate) struct NodeLocation {
     /// Base directory of the node
     #[arg(short, long, default_value = ".", global = true)]
-    pub(super) base_directory: PathBuf,
+    pub(crate) base_directory: PathBuf,
     /// Configuration file [default: node.conf in the base directory]
     #[arg(short = 'f', long, global = true)]
     config_file: Option<PathBuf>,
@@ -51,12 +51,12 @@ impl NodeLocation {
     }
 
     /// Returns the canonical path of the base directory, which must exist.
-    pub(super) fn base_dir(&self) -> Result<PathBuf> {
+    pub(crate) fn base_dir(&self) -> Result<PathBuf> {
         crate::canonical_base_directory(&self.base_directory)
     }
 
     /// Loads and validates the node's configuration.
-    pub(super) fn load_configuration(
+    pub(crate) fn load_configuration(
         &self,
         on_unknown_keys: OnUnknownKeys,
     ) -> Result<NodeConfiguration> {

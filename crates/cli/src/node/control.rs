@@ -108,8 +108,19 @@ pub(super) async fn change(
 }
 
 /// Prints the running instance's report and, if it can read its database, all instances.
-pub(super) async fn status(location: &NodeLocation) -> Result<ExitCode> {
+pub(super) async fn status(location: &NodeLocation, json: bool) -> Result<ExitCode> {
     let node = ControlClient::new(&location.base_dir()?);
+    if json {
+        let response = query_node(node.report(), CONTROL_TIMEOUT).await??;
+        let instances = query_node(node.instances(), CONTROL_TIMEOUT).await?;
+        crate::print_json(&serde_json::json!({
+            "role": response.role,
+            "report": response.report,
+            "instances": instances.as_ref().ok(),
+            "instancesError": instances.as_ref().err().map(ToString::to_string),
+        }))?;
+        return Ok(ExitCode::SUCCESS);
+    }
     show_report(&node).await?;
     match query_node(node.instances(), CONTROL_TIMEOUT).await? {
         Err(error) => show!("\ncannot list the node's instances: {error}"),

@@ -1,5 +1,5 @@
-//! `quorate database`: inspects and migrates the schema of a node's database, prepares a database
-//! that was restored from a backup, and exports the RPC audit log and a notary's spent states.
+//! `quorate database`: inspects and migrates the schema of a node's database, and exports the RPC
+//! audit log and a notary's spent states.
 //!
 //! On SQLite, a migration is rejected while the node is running. The audit log can be read at any time.
 
@@ -11,14 +11,12 @@ use std::sync::Arc;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use quorate_flow::App;
-use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{StateRef, Timestamp};
-use quorate_node::RecoveryError;
 use quorate_node::cordapps::required_schemas;
 use quorate_node_admin::notary::{SpentReader, find_spent_state};
 use quorate_node_config::{DatabaseConfiguration, NodeConfiguration};
-use quorate_runtime::Secret;
 use quorate_runtime::config::OnUnknownKeys;
+use quorate_runtime::{Secret, in_use};
 use quorate_storage::migrate::{self, Migration, MigrationState};
 use quorate_storage::{
     Engine, Error as StoreError, RpcAuditFilter, RpcAuditRecord, SchemaError, SpentState, Store,
@@ -27,7 +25,7 @@ use serde_json::json;
 
 use super::apps;
 use super::configuration::NodeLocation;
-use super::recover::with_node_options;
+use crate::exit::Exit;
 use crate::password_file;
 use crate::progress::Progress;
 use crate::shell::output::escape_controls;
@@ -64,23 +62,31 @@ enum Mode {
 
 #[derive(Subcommand)]
 enum Command {
-    /// List the migrations and their status. Exits with code 2 if any are pending
-    Status,
-    /// Print the SQL of the pending migrations without running it
-    DryRun,
-    /// Apply all pending migrations atomically
-    ExecuteMigration,
-    /// Terminate a hung migration to release the migration lock
-    ReleaseLock,
-    /// Make a restored database usable without fetching what it has lost. Prefer `quorate node
-    /// recover`
-    Restored,
+    /// List the migrations and their status. Exits with code 3 if any are pending
+    Status {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Create or upgrade the tables: apply all pending migrations
+    ///
+    /// The node may keep running: the command refuses a migration that would break its release. If no
+    /// instance is active, all migrations are applied in one transaction, and the applications' new
+    /// tables are backfilled.
+    Migrate {
+        /// Print the SQL of the pending migrations without running it
+        #[arg(long)]
+        dry_run: bool,
+        /// First terminate a hung migration that holds the migration lock. Its changes are rolled back
+        #[arg(long, conflicts_with = "dry_run")]
+        take_over: bool,
+    },
     /// Print the RPC audit log, which is recorded if auditService.eventsToRecord is RPC or ALL
     RpcAudit(AuditSelection),
-    /// Print and check the states that the notary has recorded as spent. Exits with code 3 if a
+    /// Print and check the states that the notary has recorded as spent. Exits with code 1 if a
     /// consuming transaction is missing
     SpentStates {
-        /// Print only this state, given as TRANSACTION(INDEX)
+        /// Print only this state, given as TRANSACTION(INDEX). Exits with code 3 if it is unspent
         #[arg(long)]
         state: Option<StateRef>,
         /// Print one JSON object per line
@@ -95,17 +101,6 @@ enum Command {
         /// Maximum number of rows to print
         #[arg(long, default_value_t = 1_000)]
         limit: u32,
-    },
-    /// Print the SQL that creates all tables of an application, regardless of the database's
-    /// current state
-    #[command(name = "create-migration-sql-for-cordapp")]
-    CreateMigrationSql {
-        /// Application name [default: all installed applications]
-        application: Option<String>,
-        /// Database engine to generate SQL for [default: the engine and schema in the node's
-        /// configuration]
-        #[arg(long)]
-        engine: Option<EngineName>,
     },
 }
 
@@ -129,69 +124,29 @@ struct AuditSelection {
     json: bool,
 }
 
-#[derive(Clone, Copy, ValueEnum)]
-enum EngineName {
-    Postgres,
-    Sqlite,
-}
-
-/// The exit code of `quorate database` when schema migrations are pending.
-const NOT_CURRENT: u8 = 2;
-
-/// The exit code of `quorate database` when the notary has no record that the given state is spent.
-/// It differs from that of an error, which must never pass for "unspent".
-const NOT_SPENT: u8 = 4;
-const CORRUPT: u8 = 3;
-
 /// Number of audit records or spent states that are read per query.
 const PAGE_SIZE: u32 = 1_000;
 
 pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
-    if let Command::CreateMigrationSql { application, engine } = &arguments.command {
-        return print_application_sql(&arguments, application.as_deref(), *engine, apps);
-    }
-    if let Command::Restored = arguments.command {
-        return mark_restored(&arguments, apps).await;
-    }
     let (store, has_new_packages) = open_store(&arguments, apps).await?;
     let result = run_with_store(&arguments, &store, has_new_packages).await;
     store.close().await;
     result
 }
 
-/// Prints the SQL for the tables of `application`, which need not be installed yet, or else for
-/// those of all installed applications.
-fn print_application_sql(
-    arguments: &Arguments,
-    application: Option<&str>,
-    engine: Option<EngineName>,
-    mut apps: Vec<Arc<dyn App>>,
-) -> Result<ExitCode> {
-    let (engine, schema) = match engine {
-        Some(EngineName::Postgres) => (Engine::Postgres, None),
-        Some(EngineName::Sqlite) => (Engine::Sqlite, None),
-        None => {
-            let configuration = load_configuration(arguments)?;
-            apps = apps::installed(&configuration, apps);
-            let options = select_database(&configuration, arguments.mode)?.store_options();
-            let schema = options.postgres_schema().map(str::to_owned);
-            (options.url.engine(), schema)
-        }
-    };
-    if let Some(name) = application {
-        apps.extend(apps::built_in_except(&apps));
-        let Some(app) = apps.iter().find(|app| app.name() == name) else {
-            let names: Vec<&str> = apps.iter().map(|app| app.name()).collect();
-            bail!("this binary has no application '{name}'; it has: {}", names.join(", "));
-        };
-        apps = vec![app.clone()];
+/// Terminates a hung migration.
+async fn release_lock(store: &Store) -> Result<()> {
+    let terminated = migrate::release_lock(store).await?;
+    if store.engine() == Engine::Sqlite {
+        show!(
+            "Only a running process can lock a SQLite file. Stop that process to release the lock."
+        );
+    } else if terminated == 0 {
+        show!("No migration holds the lock of {}.", store.name());
+    } else {
+        show!("Terminated {terminated} migration(s). Their changes were rolled back.");
     }
-    let script = migrate::application_sql(engine, schema.as_deref(), schemas(&apps))?;
-    if script.is_empty() {
-        eprintln!("No selected application has tables. Name a built-in application to select it.");
-    }
-    print!("{script}");
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 async fn run_with_store(
@@ -200,8 +155,9 @@ async fn run_with_store(
     has_new_packages: bool,
 ) -> Result<ExitCode> {
     match &arguments.command {
-        Command::Status => return print_status(store).await,
-        Command::DryRun => {
+        Command::Status { json: true } => return print_status_json(store).await,
+        Command::Status { json: false } => return print_status(store).await,
+        Command::Migrate { dry_run: true, .. } => {
             let script = migrate::dry_run(store).await?;
             if script.is_empty() {
                 eprintln!("No migrations are pending in {}.", store.name());
@@ -209,11 +165,18 @@ async fn run_with_store(
                 print!("{script}");
             }
         }
-        Command::ExecuteMigration => {
-            let applied = match has_new_packages {
-                true => migrate::execute_without_backfill(store).await?,
-                false => migrate::execute(store).await?,
+        Command::Migrate { take_over, .. } => {
+            // A terminated session keeps the lock until it has exited.
+            let is_releasing = |error: &StoreError| {
+                *take_over && matches!(error, StoreError::Schema(SchemaError::Locked { .. }))
             };
+            let execute = || async {
+                match has_new_packages {
+                    true => migrate::execute_without_backfill(store).await,
+                    false => migrate::execute(store).await,
+                }
+            };
+            let applied = in_use::retry(is_releasing, execute).await?;
             show!("Database: {}", store.name());
             if applied.is_empty() {
                 show!("No migrations were pending.");
@@ -245,19 +208,6 @@ async fn run_with_store(
                 );
             }
         }
-        Command::ReleaseLock => {
-            let terminated = migrate::release_lock(store).await?;
-            if store.engine() == Engine::Sqlite {
-                show!(
-                    "Only a running process can lock a SQLite file. Stop that process to \
-                     release the lock."
-                );
-            } else if terminated == 0 {
-                show!("No migration holds the lock of {}.", store.name());
-            } else {
-                show!("Terminated {terminated} migration(s). Their changes were rolled back.");
-            }
-        }
         Command::RpcAudit(selection) => {
             migrate::check_current(store).await?;
             if !print_rpc_audit(selection, store).await? {
@@ -283,11 +233,40 @@ async fn run_with_store(
             }
             out.flush()?;
         }
-        Command::CreateMigrationSql { .. } | Command::Restored => {
-            bail!("this command does not use the selected database")
-        }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+async fn print_status_json(store: &Store) -> Result<ExitCode> {
+    let migrations = migrate::status(store).await?;
+    let checked = migrate::check_current(store).await;
+    crate::print_json(&json!({
+        "database": store.name(),
+        "current": checked.is_ok(),
+        "migrations": Vec::from_iter(migrations.iter().map(migration_json)),
+    }))?;
+    match checked {
+        Ok(()) => Ok(ExitCode::SUCCESS),
+        Err(StoreError::Schema(SchemaError::NotCurrent { .. })) => Ok(Exit::Incomplete.into()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn migration_json(migration: &Migration) -> serde_json::Value {
+    let (state, applied_at) = match migration.state {
+        MigrationState::Applied(at) => ("applied", Some(at)),
+        MigrationState::BackfillPending(at) => ("backfillPending", Some(at)),
+        MigrationState::Pending => ("pending", None),
+        MigrationState::Changed => ("changed", None),
+        MigrationState::Unknown(at) => ("unknown", Some(at)),
+    };
+    json!({
+        "component": migration.component,
+        "version": migration.version,
+        "description": migration.description,
+        "state": state,
+        "appliedAt": applied_at,
+    })
 }
 
 async fn print_status(store: &Store) -> Result<ExitCode> {
@@ -302,33 +281,18 @@ async fn print_status(store: &Store) -> Result<ExitCode> {
             return Err(error.into());
         }
         show!(
-            "{pending} missing: view them with `quorate database dry-run{location_flags}`, \
-             apply them with `quorate database execute-migration{location_flags}`."
+            "{pending} missing: view them with `quorate database migrate --dry-run{location_flags}`, \
+             apply them with `quorate database migrate{location_flags}`."
         );
-        return Ok(ExitCode::from(NOT_CURRENT));
+        return Ok(Exit::Incomplete.into());
     }
     show!("The schema is current.");
     if states().any(|state| matches!(state, MigrationState::BackfillPending(_))) {
         show!(
             "The node backfills the marked tables when it becomes active. To backfill them now, \
-             run `quorate database execute-migration{location_flags}` while no instance is active."
+             run `quorate database migrate{location_flags}` while no instance is active."
         );
     }
-    Ok(ExitCode::SUCCESS)
-}
-
-async fn mark_restored(arguments: &Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
-    if arguments.mode == Mode::Notary {
-        return Err(RecoveryError::Notary.into());
-    }
-    let configuration = load_configuration(arguments)?;
-    let ended = with_node_options(configuration, apps, quorate_node::mark_restored).await?;
-    show!(
-        "Sessions with all peers have been reset, {ended} unfinished flow(s) have been ended with \
-         an unknown outcome, and the node can run again. Its vault lacks all transactions since \
-         the backup. To fetch them, run `quorate node recover --fetch-only`. Until then, or \
-         until `quorate node acknowledge recovery`, a node with deposits refuses new client ids."
-    );
     Ok(ExitCode::SUCCESS)
 }
 
@@ -412,7 +376,7 @@ async fn print_spent_states(json: bool, store: &Store) -> Result<ExitCode> {
             "{corrupt} of them refer to transactions that are missing from the database, \
              which is corrupt or was edited."
         );
-        return Ok(ExitCode::from(CORRUPT));
+        return Ok(ExitCode::FAILURE);
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -424,12 +388,12 @@ async fn print_spent_state(state: &StateRef, json: bool, store: &Store) -> Resul
     drop(progress);
     let Some(spent) = found else {
         eprintln!("{state} is not recorded as spent in {}.", store.name());
-        return Ok(ExitCode::from(NOT_SPENT));
+        return Ok(Exit::Incomplete.into());
     };
     show!("{}", format_spent_state(&spent, json));
     Ok(match spent.request {
         Some(_) => ExitCode::SUCCESS,
-        None => ExitCode::from(CORRUPT),
+        None => ExitCode::FAILURE,
     })
 }
 
@@ -516,8 +480,12 @@ async fn open_store(arguments: &Arguments, apps: Vec<Arc<dyn App>>) -> Result<(S
         options.password = Some(Secret::new(password.as_str()));
     }
     let store = Store::connect(options, Vec::new()).await?;
+    // This comes before the first query, which the hung migration's table locks could block.
+    if matches!(arguments.command, Command::Migrate { take_over: true, .. }) {
+        release_lock(&store).await?;
+    }
     let is_migration =
-        matches!(arguments.command, Command::Status | Command::DryRun | Command::ExecuteMigration);
+        matches!(arguments.command, Command::Status { .. } | Command::Migrate { .. });
     // The shared notary database has no application tables.
     if arguments.mode == Mode::Notary || !is_migration {
         return Ok((store, false));
@@ -528,10 +496,6 @@ async fn open_store(arguments: &Arguments, apps: Vec<Arc<dyn App>>) -> Result<(S
         eprintln!("{}", escape_controls(&format!("Ignoring {}: {}", package.file, package.reason)));
     }
     Ok((store.with_schemas(required.schemas)?, required.has_new_packages))
-}
-
-fn schemas(apps: &[Arc<dyn App>]) -> Vec<MappedSchema> {
-    apps.iter().flat_map(|app| app.schemas()).collect()
 }
 
 fn component_width(migrations: &[Migration]) -> usize {

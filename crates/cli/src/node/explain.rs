@@ -10,13 +10,10 @@ use clap::Args;
 use quorate_node::{FailureReason, NodeError};
 use quorate_runtime::listener::BindError;
 
-use crate::service::{LEASE_HELD, MISCONFIGURED};
+use crate::exit::Exit;
 
 /// The user guide page that has one section per error code.
 const GUIDE_PAGE: &str = include_str!("../../../../docs/reference/error-codes.md");
-
-/// The node's exit code for an error that a restart may resolve.
-const FAILED: u8 = 1;
 
 /// Returns the error code of a node failure and whether the failure is permanent.
 pub(super) fn classify(error: &anyhow::Error) -> FailureReason {
@@ -33,9 +30,9 @@ pub(super) fn classify(error: &anyhow::Error) -> FailureReason {
 /// Returns the process exit code for a failure. It shows a supervisor whether restarting can help.
 pub(super) fn exit_code(reason: FailureReason) -> ExitCode {
     ExitCode::from(match reason.code {
-        "lease-held" => LEASE_HELD,
-        _ if reason.permanent => MISCONFIGURED,
-        _ => FAILED,
+        "lease-held" => Exit::LeaseHeld,
+        _ if reason.permanent => Exit::Misconfigured,
+        _ => Exit::Failed,
     })
 }
 

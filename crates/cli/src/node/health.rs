@@ -71,9 +71,13 @@ const UNKNOWN: u8 = 3;
 /// starting, stopping, draining or left without a successor after handing over the active role, or
 /// after an unacknowledged recovery, 2 if unhealthy and 3 if unknown. With `liveness`, the code is 0
 /// unless the node is in transition or a restart could help.
-pub(super) async fn run(location: &NodeLocation, liveness: bool) -> ExitCode {
+pub(super) async fn run(location: &NodeLocation, liveness: bool, json: bool) -> ExitCode {
     let base = match location.base_dir() {
         Ok(base) => base,
+        Err(error) if json => {
+            show!("{:#}", to_json("UNKNOWN", None, &format!("{error:#}"), None));
+            return ExitCode::from(UNKNOWN);
+        }
         Err(error) => {
             show!("QUORATE UNKNOWN - {error:#}");
             return ExitCode::from(UNKNOWN);
@@ -83,14 +87,33 @@ pub(super) async fn run(location: &NodeLocation, liveness: bool) -> ExitCode {
     let response = query_node(node.check_health(), HEALTH_CHECK_TIMEOUT).await;
     let response = response.and_then(|outcome| Ok(outcome?));
     let name = display_name(location, &base, response.as_ref().ok());
-    let (code, level, text) = match response {
-        Ok(response) => interpret(response, liveness),
+    let (code, level, text) = match &response {
+        Ok(response) => interpret(response.clone(), liveness),
         // Lacking permission to open the control socket does not mean that the node is unhealthy.
-        Err(error) if is_permission_denied(&error) => (UNKNOWN, "UNKNOWN", format!("{error:#}")),
+        Err(error) if is_permission_denied(error) => (UNKNOWN, "UNKNOWN", format!("{error:#}")),
         Err(error) => (CRITICAL, "CRITICAL", error.to_string()),
     };
-    show!("QUORATE {level} - {name}: {text}");
+    match json {
+        true => show!("{:#}", to_json(level, Some(&name), &text, response.as_ref().ok())),
+        false => show!("QUORATE {level} - {name}: {text}"),
+    }
     ExitCode::from(code)
+}
+
+fn to_json(
+    level: &str,
+    name: Option<&str>,
+    summary: &str,
+    response: Option<&HealthCheck>,
+) -> serde_json::Value {
+    serde_json::json!({
+        "status": level.to_ascii_lowercase(),
+        "node": name,
+        "summary": summary,
+        "role": response.map(|it| &it.role),
+        "warnings": response.map(|it| it.warnings.as_slice()).unwrap_or_default(),
+        "report": response.map(|it| &it.report),
+    })
 }
 
 /// Returns the exit code, the level and the text of the report for a node's response.

@@ -2,7 +2,7 @@
 //! submodules have the commands for a notary cluster.
 
 mod cluster;
-mod migrate;
+mod seal;
 mod snapshot;
 mod status;
 
@@ -46,17 +46,28 @@ enum AnyCommand {
     },
     #[command(flatten)]
     Node(Command),
-    #[command(flatten)]
+    /// Generate a notary cluster, create its channel, add or remove a worker, or rotate its record key
+    #[command(subcommand)]
     Cluster(cluster::Command),
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// Bind the database of spent states to the key of a notary that has never signed
+    /// Initialise a new notary: bind its database of spent states to its key
+    ///
+    /// Fails if the key has signed before.
     Init,
-    /// Permanently stop a database notary, and export its spent states for a notary cluster
-    Migrate(migrate::Arguments),
-    /// Permanently stop a notary, and export its final history for the network operator
+    /// Move to a notary cluster: permanently stop a database notary, and export its spent states
+    ///
+    /// There is no way back, so follow the guide "Migrate from a database notary". First generate the
+    /// cluster under this notary's name. Afterwards, load the file into every worker with `quorate
+    /// notary snapshot restore`.
+    ///
+    /// The notary must be active in the base directory. A repeated run needs no active instance,
+    /// and gives the same digest.
+    Seal(seal::Arguments),
+    /// Permanently stop a notary that another one replaces, and export its final history for the
+    /// network operator
     Retire {
         /// Retire although this node's own vault has unconsumed states, which are then lost
         #[arg(long)]
@@ -75,10 +86,13 @@ enum Command {
         #[arg(value_name = "DIR")]
         output: PathBuf,
     },
-    /// Create, verify or restore a snapshot of a notary cluster's worker
+    /// Back up or restore a worker of a notary cluster: create, verify or restore a snapshot
     #[command(subcommand)]
     Snapshot(snapshot::Command),
-    /// Quarantine the notary and rebuild its spent states from the transactions that members hold
+    /// After a restore or a loss of data, quarantine the notary and rebuild its spent states from
+    /// the members. Afterwards, run `resume`
+    ///
+    /// Exits with code 3 if a member did not respond, or if the notary has signed a double spend.
     Recover {
         /// Count what is missing, and write nothing
         #[arg(long)]
@@ -89,7 +103,10 @@ enum Command {
         #[command(flatten)]
         timeout: MemberTimeout,
     },
-    /// Ask the members once more, show the result of the recovery and let the notary sign again
+    /// Let the notary sign again after `recover`
+    ///
+    /// Asks the members once more, shows the result of the recovery, and lifts the quarantine.
+    /// Fails unless each flaw of the recovery is accepted with its option.
     Resume {
         /// Resume although some members have not returned their transactions. A state that only
         /// they know as spent can then be spent again
@@ -147,7 +164,7 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
             }
             Ok(ExitCode::SUCCESS)
         }
-        Command::Migrate(arguments) => migrate::run(arguments, node).await,
+        Command::Seal(arguments) => seal::run(arguments, node).await,
         Command::Retire { abandon_vault, accept_missing_members, stolen_key, timeout, output } => {
             let member_timeout = timeout.duration();
             let accepted = RetirementOptions {

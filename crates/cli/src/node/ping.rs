@@ -10,9 +10,7 @@ use quorate_runtime::tasks::error_chain;
 
 use super::configuration::NodeLocation;
 use super::control::{CONTROL_TIMEOUT, query_node};
-
-/// The exit code if nothing could be checked, as with ping(8).
-const NOT_CHECKED: u8 = 2;
+use crate::exit::Exit;
 
 #[derive(Args)]
 pub(super) struct Arguments {
@@ -21,16 +19,26 @@ pub(super) struct Arguments {
     /// Request a signature from each notary worker, instead of a response from each peer
     #[arg(long)]
     notary: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
 }
 
-pub(super) async fn run(arguments: Arguments, location: &NodeLocation) -> ExitCode {
+pub(super) async fn run(arguments: Arguments, location: &NodeLocation) -> Result<ExitCode> {
+    let json = arguments.json;
     let results = match request(arguments, location).await {
         Ok(results) => results,
         Err(error) => {
             eprintln!("quorate: {}", error_chain(error.as_ref()));
-            return ExitCode::from(NOT_CHECKED);
+            return Ok(Exit::Incomplete.into());
         }
     };
+    let passed = results.iter().filter(|result| result.failure.is_none()).count();
+    let total = results.len();
+    if json {
+        crate::print_json(&Vec::from_iter(results.iter().map(to_json)))?;
+        return Ok(crate::exit_code(passed == total));
+    }
     for result in &results {
         let node = &result.node;
         let millis = result.elapsed.as_secs_f64() * 1_000.0;
@@ -40,11 +48,18 @@ pub(super) async fn run(arguments: Arguments, location: &NodeLocation) -> ExitCo
             (None, None) => show!("OK      {node}: responded in {millis:.1} ms"),
         }
     }
-    let passed = results.iter().filter(|result| result.failure.is_none());
-    let passed = passed.count();
-    let total = results.len();
     show!("{passed} of {total} succeeded");
-    crate::exit_code(passed == total)
+    Ok(crate::exit_code(passed == total))
+}
+
+fn to_json(result: &PingResult) -> serde_json::Value {
+    serde_json::json!({
+        "node": result.node,
+        "notary": result.notary,
+        "ok": result.failure.is_none(),
+        "elapsedMillis": result.elapsed.as_secs_f64() * 1_000.0,
+        "failure": result.failure,
+    })
 }
 
 async fn request(arguments: Arguments, location: &NodeLocation) -> Result<Vec<PingResult>> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::Args;
 use quorate_flow::App;
-use quorate_identity::X500Name;
+use quorate_identity::PartyName;
 use quorate_ledger::TxId;
 use quorate_node::{NodeError, NodeOptions, RecoveryError};
 use quorate_node_admin::recovery::{
@@ -20,10 +20,8 @@ use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use quorate_storage::{DatabaseUrl, Options, Store};
 
 use super::{STOP_TIMEOUT, apps};
+use crate::exit::Exit;
 use crate::progress::Progress;
-
-/// The exit code if a recovery has finished, but its result is incomplete or has a flaw.
-const INCOMPLETE: u8 = 3;
 
 #[derive(Args)]
 pub(super) struct Arguments {
@@ -33,6 +31,12 @@ pub(super) struct Arguments {
     /// Keep flows and sessions. Use this to complete an earlier recovery, never after a rollback
     #[arg(long, conflicts_with = "dry_run")]
     fetch_only: bool,
+    /// Make a restored database usable without fetching what it has lost. The node must be stopped,
+    /// and the database must not hold a notary's spent states. Prefer a full recovery
+    #[arg(long, conflicts_with_all = [
+        "dry_run", "fetch_only", "take_over", "automatic", "observer_of", "accept", "member_timeout"
+    ])]
+    no_fetch: bool,
     /// Make running instances stop serving until the recovery has finished, instead of failing
     #[arg(long, conflicts_with = "dry_run")]
     take_over: bool,
@@ -40,8 +44,8 @@ pub(super) struct Arguments {
     #[arg(long, hide = true, conflicts_with_all = ["dry_run", "fetch_only", "take_over"])]
     automatic: bool,
     /// Trust this member to say which transactions the node observes. May be repeated
-    #[arg(long, value_name = "LEGAL_NAME")]
-    observer_of: Vec<X500Name>,
+    #[arg(long, value_name = "NAME")]
+    observer_of: Vec<PartyName>,
     /// Add the states of these held transactions to the vault
     #[arg(long, value_name = "TRANSACTION_ID", num_args = 1..)]
     accept: Vec<TxId>,
@@ -84,6 +88,9 @@ pub(super) async fn run(
     configuration: NodeConfiguration,
     apps: Vec<Arc<dyn App>>,
 ) -> Result<ExitCode> {
+    if arguments.no_fetch {
+        return mark_restored(configuration, apps).await;
+    }
     let options = RecoveryOptions {
         dry_run: arguments.dry_run,
         fetch_only: arguments.fetch_only,
@@ -141,6 +148,20 @@ pub(super) async fn run(
     Ok(exit_code(report.is_complete()))
 }
 
+async fn mark_restored(
+    configuration: NodeConfiguration,
+    apps: Vec<Arc<dyn App>>,
+) -> Result<ExitCode> {
+    let ended = with_node_options(configuration, apps, quorate_node::mark_restored).await?;
+    show!(
+        "Sessions with all peers have been reset, {ended} unfinished flow(s) have been ended with \
+         an unknown outcome, and the node can run again. Its vault lacks all transactions since \
+         the backup. To fetch them, run `quorate node recover --fetch-only`. Until then, or \
+         until `quorate node acknowledge recovery`, a node with deposits refuses new client ids."
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
 /// Adds to the error of a failed `--take-over` that the node is still quarantined, if it is.
 async fn explain_quarantine(error: RecoveryError, database: Options) -> anyhow::Error {
     use RecoveryError::{Commit, KeySuccession, NotReset, Notary};
@@ -174,7 +195,7 @@ async fn is_quarantined(database: Options) -> Result<bool> {
 pub(super) fn exit_code(is_complete: bool) -> ExitCode {
     match is_complete {
         true => ExitCode::SUCCESS,
-        false => ExitCode::from(INCOMPLETE),
+        false => Exit::Incomplete.into(),
     }
 }
 
@@ -190,6 +211,9 @@ fn print_member(member: &MemberReport, dry_run: bool) {
         None => show!("{name}: {counts}"),
         Some(reason) if missing == 0 => show!("{name}: DID NOT RESPOND: {reason}"),
         Some(reason) => show!("{name}: NOT FINISHED after {counts}: {reason}"),
+    }
+    if member.is_observed {
+        show!("  The member is trusted to say which transactions this node observes.");
     }
     if member.unrecovered.count > 0 {
         show!("  {} could not be recorded:", member.unrecovered.count);

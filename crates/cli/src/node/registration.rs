@@ -1,5 +1,5 @@
-//! `quorate node initial-registration`: delivers a [`Registration`]'s CSRs and replies, by HTTP or
-//! as files.
+//! `quorate node register`, `quorate keys renew --node-ca` and `quorate keys replace`: deliver a
+//! [`Registration`]'s CSRs and replies, by HTTP or as files.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
+use quorate_identity::key_store::Entry;
 use quorate_identity::{CertRole, CertificatePath, key_file};
 use quorate_ledger::Timestamp;
 use quorate_node::NewKeyRecord;
@@ -18,41 +19,39 @@ use quorate_runtime::Clock;
 use quorate_runtime::backoff::Backoff;
 use quorate_runtime::tasks::error_chain;
 
-use super::trust::{RootPassword, describe, refuse_development_root};
+use crate::exit::Exit;
 use crate::password_file;
 use crate::progress::Progress;
+use crate::roots::{RootPassword, describe, refuse_development_root};
 
 /// How long an unavailable doorman is retried, as in Corda.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
-const PENDING_EXIT_CODE: u8 = 3;
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// The network's root certificate: PEM, PKCS#12 or a trust store. Required for a new node
-    #[arg(short = 't', long, value_name = "FILE")]
-    network_root_truststore: Option<PathBuf>,
     #[command(flatten)]
-    root_password: RootPassword,
-    /// Request new certificates for the existing node CA and notary keys
-    #[arg(long, group = "mode")]
-    renew: bool,
-    /// Replace the node CA and TLS keys after their revocation. The legal identity key is kept
-    #[arg(long, groups = ["mode", "replacement"])]
-    replace_keys: bool,
-    /// Like --replace-keys, and also replace a stolen legal identity key. The network's root must then
-    /// sign a key succession
-    #[arg(long, groups = ["mode", "replacement"])]
-    replace_identity: bool,
-    /// Continue a replacement with the key whose fingerprint its first run printed
-    #[arg(long, value_name = "KEY", requires = "replacement")]
-    resume: Option<String>,
+    request: RequestOptions,
     /// The notary's key and certificates, exported from another worker as PKCS#12 or PEM
-    #[arg(long, value_name = "FILE", group = "mode")]
+    #[arg(long, value_name = "FILE")]
     notary_key: Option<PathBuf>,
     /// File whose first line is the password of --notary-key
     #[arg(long, value_name = "FILE", requires = "notary_key")]
     notary_key_password_file: Option<PathBuf>,
+    /// Accepted for compatibility with Corda. The command never uses the database
+    #[arg(short, long)]
+    skip_schema_creation: bool,
+}
+
+// The options of every command that sends CSRs to the network's CA.
+#[derive(Args)]
+pub(crate) struct RequestOptions {
+    /// The network's root certificate: PEM, PKCS#12 or a trust store. Only a node without a trust
+    /// store needs it
+    #[arg(short = 't', long, value_name = "FILE")]
+    network_root_truststore: Option<PathBuf>,
+    #[command(flatten)]
+    root_password: RootPassword,
     /// Do not wait or retry. Exits with code 3 if a request is still pending
     #[arg(long, group = "delivery")]
     no_wait: bool,
@@ -62,21 +61,26 @@ pub(super) struct Arguments {
     /// The operator's reply to a CSR from --csr-out: a PEM chain. Repeat the option for each CSR
     #[arg(long, value_name = "FILE", group = "delivery")]
     certificates: Vec<PathBuf>,
-    /// Accepted for compatibility with Corda. The command never uses the database
-    #[arg(short, long)]
-    skip_schema_creation: bool,
 }
 
-pub(super) async fn run(
+pub(super) async fn register(
     arguments: Arguments,
     configuration: NodeConfiguration,
 ) -> Result<ExitCode> {
-    let mode = match (arguments.renew, arguments.replace_keys) {
-        (true, _) => Mode::Renew,
-        (_, true) => Mode::ReplaceKeys,
-        _ if arguments.replace_identity => Mode::ReplaceIdentity,
-        _ => Mode::Initial,
-    };
+    let password = password_file::read_or_empty(arguments.notary_key_password_file.as_deref())?;
+    let notary_key = arguments.notary_key.map(|file| key_file::read(&[file], &password, None));
+    run(Mode::Initial, arguments.request, notary_key.transpose()?, None, configuration).await
+}
+
+/// Requests the certificates that `mode` needs, and installs them once they are issued. `resumed` is
+/// the code that an earlier run of a replacement has printed.
+pub(crate) async fn run(
+    mode: Mode,
+    arguments: RequestOptions,
+    notary_key: Option<Entry>,
+    resumed: Option<&str>,
+    configuration: NodeConfiguration,
+) -> Result<ExitCode> {
     ensure!(
         mode != Mode::ReplaceIdentity || configuration.notary.is_none(),
         "a notary's node cannot replace its identity key; retire the notary, or replace this worker \
@@ -98,17 +102,13 @@ pub(super) async fn run(
             show!("Network root: {}", describe(root));
         }
     }
-    if arguments.notary_key.is_some() {
+    if notary_key.is_some() {
         show!(
             "WARNING: this worker must use the notary's existing database or channel, and its \
              notary.ordering.initialDigest after a migration. Otherwise it signs double spends."
         );
     }
-    let password = password_file::read_or_empty(arguments.notary_key_password_file.as_deref())?;
-    let notary_key = arguments.notary_key.map(|file| key_file::read(&[file], &password, None));
     let options = configuration.key_options();
-    let notary_key = notary_key.transpose()?;
-    let resumed = arguments.resume.as_deref();
     let mut registration =
         Registration::open(&options, mode, roots, notary_key, resumed, crate::now())?;
     if let Some(code) = registration.resume_code() {
@@ -149,7 +149,7 @@ pub(super) async fn run(
         exchange.run(&mut registration).await?;
         if !registration.outstanding().is_empty() {
             show!("Run this command again after the approval{}.", resume_hint(&registration));
-            return Ok(ExitCode::from(PENDING_EXIT_CODE));
+            return Ok(Exit::Incomplete.into());
         }
     }
     install(registration, mode, options.directory)?;
@@ -196,7 +196,10 @@ fn install(registration: Registration<'_>, mode: Mode, directory: &Path) -> Resu
     let request_file = directory.join(succession::REQUEST_FILE);
     let directory = directory.display();
     if !is_needed {
-        show!("{name} is already registered. To change that, pass --renew or --replace-keys.");
+        show!(
+            "{name} is already registered. To change its certificates or keys, run `quorate keys \
+             renew --node-ca` or `quorate keys replace`."
+        );
         return Ok(());
     }
     show!("Registered {name} under the root {}.", describe(keys.root()));

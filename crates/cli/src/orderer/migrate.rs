@@ -13,6 +13,7 @@ use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Entropy, Metrics, telemetry};
 use rustix::fs::{Access, access};
 
+use crate::exit::Exit;
 use crate::progress::Progress;
 
 #[derive(Args)]
@@ -96,7 +97,7 @@ pub(super) async fn preflight(environment: &BTreeMap<String, String>) -> Result<
         Err(error) => {
             show!("problem: configuration: {}", error_chain(&error));
             show!("the channels cannot be checked until the configuration is accepted");
-            return Ok(ExitCode::FAILURE);
+            return Ok(Exit::Misconfigured.into());
         }
     };
     let options = &loaded.options;

@@ -10,10 +10,8 @@ use quorate_blockstore::backup::{chain_dir, check_finished};
 use quorate_blockstore::verify::{self, Report, Severity};
 use quorate_runtime::tasks::error_chain;
 
+use crate::exit::Exit;
 use crate::progress::Progress;
-
-/// The exit code of `quorate orderer verify` when a channel's blocks could not be read.
-const UNKNOWN: u8 = 2;
 
 #[derive(Args)]
 pub(super) struct Arguments {
@@ -25,14 +23,14 @@ pub(super) struct Arguments {
 }
 
 /// Verifies the stored blocks of the selected channels. The exit code is 0 if all are intact, 1 if
-/// one is damaged and 2 if one could not be read.
+/// one is damaged and 3 if one could not be read.
 pub(super) fn run(
     arguments: &Arguments,
     environment: &BTreeMap<String, String>,
 ) -> Result<ExitCode> {
     verify(arguments, environment).or_else(|error| {
         eprintln!("quorate: {}", error_chain(error.as_ref()));
-        Ok(ExitCode::from(UNKNOWN))
+        Ok(Exit::Incomplete.unless_misconfigured(error.as_ref()).into())
     })
 }
 
@@ -68,7 +66,7 @@ fn verify(arguments: &Arguments, environment: &BTreeMap<String, String>) -> Resu
     Ok(match (all_readable, intact) {
         (true, true) => ExitCode::SUCCESS,
         (true, false) => ExitCode::FAILURE,
-        (false, _) => ExitCode::from(UNKNOWN),
+        (false, _) => Exit::Incomplete.into(),
     })
 }
 

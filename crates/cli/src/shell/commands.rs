@@ -1,6 +1,7 @@
 //! Implements the shell's commands, which have the same names as in Corda's shell.
 
 use std::collections::BTreeSet;
+use std::io::Write as _;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -60,7 +61,7 @@ pub(super) struct ShellSession {
     pub(super) format: OutputFormat,
     /// How long the shell waits for the result of a flow.
     flow_timeout: Duration,
-    /// Whether the user is at a terminal. If so, the shell resolves abbreviated names and shows
+    /// Whether the user is at a terminal. If so, the shell resolves abbreviated flow names and shows
     /// flow progress.
     pub(super) interactive: bool,
     /// The RPC methods that the shell called on its own, such as for hints, and that the node
@@ -308,11 +309,13 @@ impl ShellSession {
                 let mut empty = Map::new();
                 let arguments = fields.get_mut("arguments").and_then(Value::as_object_mut);
                 let flow = self.resolve_flow(&class, arguments.unwrap_or(&mut empty));
-                let flow = flow.await?;
+                let flow = flow.await;
+                let has_client_id = fields.contains_key("clientId");
+                let flow = flow.map_err(|error| warn_of_earlier_start(error, has_client_id))?;
                 fields.insert("flow".to_owned(), flow.into());
             }
         } else {
-            self.resolve_parties(&mut fields, &names::PARTY_FIELDS, true).await?;
+            self.resolve_parties(&mut fields, names::party_fields(method), true).await?;
         }
         if method == Method::NetworkMapFeed && self.is_interactive() {
             let sink = &mut WithoutCertificates(sink);
@@ -478,12 +481,10 @@ impl ShellSession {
             }
         };
         let mut arguments = parse_fields(rest)?;
-        let request = StartFlow {
-            client_id,
-            flow: self.resolve_flow(class, &mut arguments).await?,
-            arguments: Value::Object(arguments),
-            incarnation: None,
-        };
+        let flow = self.resolve_flow(class, &mut arguments).await;
+        let flow = flow.map_err(|error| warn_of_earlier_start(error, client_id.is_some()))?;
+        let request =
+            StartFlow { client_id, flow, arguments: Value::Object(arguments), incarnation: None };
         if !wait {
             let flow = self.client.start(request).await?;
             return self.print_value(&json!(flow.handle()), sink);
@@ -502,35 +503,31 @@ impl ShellSession {
         self.start_and_wait(request, sink).await
     }
 
-    /// Returns whether conveniences such as name expansion and flow progress are on. JSON output
+    /// Returns whether conveniences such as short flow names and flow progress are on. JSON output
     /// disables them, because it implies that a program reads the output.
     fn is_interactive(&self) -> bool {
         self.interactive && self.format != OutputFormat::Json
     }
 
-    /// Returns the full name of an abbreviated flow class and expands abbreviated party names in
-    /// `arguments`.
+    /// Returns the full name of a flow class and expands abbreviated party names in `arguments`.
     ///
-    /// Scripts get no expansion, because an abbreviation that is unique today may match a different
-    /// party when the script runs again.
+    /// Only an interactive session may abbreviate the class, because a substring that is unique today
+    /// may match a different flow when a script runs again.
     async fn resolve_flow(
-        &mut self,
+        &self,
         class: &str,
         arguments: &mut Map<String, Value>,
     ) -> Result<String, CommandError> {
-        if !self.is_interactive() || self.denied_methods.contains(&Method::RegisteredFlows) {
-            return Ok(class.to_owned());
-        }
-        let flows = match self.client.registered_flows().await {
-            // A user may be allowed to start a flow but not to list flows. That user must type the
-            // full name.
-            Err(error) if error.code() == Some(ErrorCode::PermissionDenied) => {
-                self.denied_methods.push(Method::RegisteredFlows);
-                return Ok(class.to_owned());
-            }
+        let flows = match self.client.startable_flows().await {
+            // The user may start no flow. Let the node report that for this one.
+            Err(error) if error.code() == Some(ErrorCode::PermissionDenied) => Vec::new(),
             flows => flows?,
         };
-        let Some(flow) = names::resolve_flow(&flows, class)? else {
+        let flow = match self.is_interactive() {
+            true => names::resolve_flow(&flows, class)?,
+            false => flows.iter().find(|flow| flow.name == class),
+        };
+        let Some(flow) = flow else {
             // Let the node report the unknown flow and list the available ones.
             return Ok(class.to_owned());
         };
@@ -539,22 +536,21 @@ impl ShellSession {
         Ok(flow.name.clone())
     }
 
-    /// In an interactive session, replaces abbreviated party names with legal names in the fields
-    /// listed in `parties`. With `nested`, also searches nested objects.
+    /// Replaces organisation names with legal names in the fields listed in `parties`, and prints
+    /// each replacement to standard error. With `nested`, also searches nested objects.
     async fn resolve_parties(
         &self,
         fields: &mut Map<String, Value>,
         parties: &[&str],
         nested: bool,
     ) -> Result<(), CommandError> {
-        if !self.is_interactive() {
-            return Ok(());
-        }
         let short = names::abbreviated_parties(fields, parties, nested);
         if !short.is_empty() {
             let nodes = self.client.network_map_snapshot().await?;
             for name in short {
-                *name = names::resolve_party(&nodes, name)?.to_string();
+                let legal_name = names::resolve_party(&nodes, name)?.to_string();
+                let _ = writeln!(std::io::stderr(), "'{name}' is {legal_name}");
+                *name = legal_name;
             }
         }
         Ok(())
@@ -705,6 +701,18 @@ fn help() -> String {
         }
     });
     lines.collect::<Vec<_>>().join("\n")
+}
+
+/// A name that resolved for the first attempt may not resolve for a retry. Without this warning, the
+/// user could conclude that nothing was paid, and pay again under a new client id.
+fn warn_of_earlier_start(error: CommandError, has_client_id: bool) -> CommandError {
+    match error {
+        CommandError::Usage(problem) if has_client_id => CommandError::Usage(format!(
+            "{problem}\nAn earlier attempt may have started the flow. Check with 'flow status' \
+             and the client id, or repeat the command with that id and the full name."
+        )),
+        other => other,
+    }
 }
 
 /// Returns a hint that names the known word most similar to `typed`, or an empty string if no word

@@ -4,6 +4,8 @@ use std::fmt;
 
 use quorate_rpc::{ClientError, ErrorCode};
 
+use crate::exit::Exit;
+
 /// The reason why a shell command failed. Each variant maps to an exit code.
 #[derive(Debug)]
 pub(super) enum CommandError {
@@ -22,15 +24,14 @@ impl CommandError {
         Self::Usage(problem.to_string())
     }
 
-    /// Returns the exit code: 1 for a failed command, 2 for a usage error, 3 for an unreachable
-    /// node and 0 for closed output.
     pub(super) fn exit_code(&self) -> u8 {
-        match self {
-            Self::Failed(_) => 1,
-            Self::Usage(_) => 2,
-            Self::Unreachable(_) => 3,
-            Self::OutputClosed => 0,
-        }
+        let exit = match self {
+            Self::Failed(_) => Exit::Failed,
+            Self::Usage(_) => Exit::Usage,
+            Self::Unreachable(_) => Exit::Incomplete,
+            Self::OutputClosed => Exit::Success,
+        };
+        exit.code()
     }
 }
 

@@ -1,9 +1,9 @@
 //! Resolves abbreviated flow and party names, as Corda's shell does.
 
-use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use quorate_identity::{Party, X500Name};
+use quorate_identity::{Party, PartyName, X500Name};
+use quorate_rpc::Method;
 use quorate_rpc::api::{NodeInfo, RegisteredFlow};
 use serde_json::{Map, Value};
 
@@ -34,26 +34,10 @@ pub(super) fn resolve_flow<'a>(
     }
 }
 
-/// Finds the only party whose organisation name equals `input`, ignoring case. A partial match is
-/// never accepted, even if it is unique, because the intended payee may not have joined the network
-/// yet.
-pub(super) fn resolve_party<'a>(
-    nodes: &'a [NodeInfo],
-    input: &str,
-) -> Result<&'a X500Name, CommandError> {
-    let names = nodes.iter().flat_map(parties).map(|party| &party.name);
-    // Deduplicate, because several nodes may share one notary identity.
-    let candidates: BTreeSet<_> = names.filter(|name| name_matches(name, input, false)).collect();
-    let organisation = input.to_lowercase();
-    let is_organisation = |name: &&X500Name| name.organisation().to_lowercase() == organisation;
-    let exact_matches: Vec<_> = candidates.iter().copied().filter(is_organisation).collect();
-    match &exact_matches[..] {
-        &[name] => Ok(name),
-        _ if candidates.is_empty() => Err(CommandError::Usage(format!(
-            "the node knows no party '{input}' ('run networkMapSnapshot' lists all)"
-        ))),
-        _ => Err(ambiguous_name(input, candidates.iter())),
-    }
+/// Finds the only party in the network map whose organisation is `input`.
+pub(super) fn resolve_party(nodes: &[NodeInfo], input: &str) -> Result<X500Name, CommandError> {
+    let known = nodes.iter().flat_map(parties).map(|party| &party.name);
+    PartyName::Organisation(input.to_owned()).resolve(known).map_err(CommandError::usage)
 }
 
 /// Returns all legal identities that a node hosts.
@@ -77,9 +61,15 @@ fn ambiguous_name(input: &str, candidates: impl Iterator<Item = impl Display>) -
     ))
 }
 
-/// The names of the RPC operation arguments that hold a party's legal name or a list of legal
-/// names.
-pub(super) const PARTY_FIELDS: [&str; 5] = ["party", "name", "x500Name", "notary", "notaries"];
+/// Returns the names of an RPC operation's arguments that hold a party's legal name or a list of
+/// legal names.
+pub(super) fn party_fields(method: Method) -> &'static [&'static str] {
+    match method {
+        Method::WellKnownPartyFromX500Name => &["name", "x500Name"],
+        // Elsewhere, `name` may be that of an application.
+        _ => &["party", "x500Name", "notary", "notaries"],
+    }
+}
 
 /// Returns the strings in the fields listed in `parties` that are not full legal names. A field may
 /// hold one string or a list. With `nested`, also searches nested objects, such as query criteria.

@@ -247,7 +247,7 @@ fn every_corda_operation_is_supported_or_has_alternative() {
 
 #[tokio::test]
 async fn run_lists_all_documented_operations() {
-    const REFERENCE: &str = include_str!("../../../../docs/reference/commands.md");
+    const REFERENCE: &str = include_str!("../../../../docs/reference/shell.md");
     let instance = Instance::start(&FakeDatabase::new());
     let mut shell = session(&instance, "ops").await;
     let list = run_ok(&mut shell, "run").await;
@@ -317,12 +317,10 @@ async fn interactive_session_resolves_abbreviations() {
     }
     assert_eq!(shared.started.load(Ordering::SeqCst), started);
 
-    // A user who may only start this flow must type its full name. The denied flow listing is
-    // attempted only once.
+    // The permission to start a flow is enough to abbreviate it.
     let mut app = interactive_session(&instance, "app").await;
-    run_ok(&mut app, "flow start --no-wait test.Hold").await;
-    run_command(&mut app, "flow start --no-wait Hold").await.unwrap_err();
-    assert_eq!(app.denied_methods, [Method::RegisteredFlows]);
+    run_ok(&mut app, "flow start --no-wait Hold say: hello").await;
+    assert_eq!(app.denied_methods, []);
 }
 
 #[tokio::test]
@@ -331,8 +329,8 @@ async fn parties_and_progress_work_without_flow_list_permission() {
     shared.set_other_nodes(vec![fake::entry("Notary", 1)]);
     let instance = Instance::start(&shared);
     let mut shell = interactive_session(&instance, "clerk").await;
-    run_ok(&mut shell, "flow start --no-wait test.Hold").await;
-    assert_eq!(shell.denied_methods, [Method::RegisteredFlows]);
+    run_ok(&mut shell, "flow start --no-wait test.Hold to: notary").await;
+    assert_eq!(shell.denied_methods, []);
     let second = FlowId::from_bytes([1; 16]);
     let finish = || shared.finish(&second, Ok(Value::from("signed")));
     let lines = run_with_callback(&mut shell, "flow checkNotary notary", finish).await;
@@ -340,7 +338,7 @@ async fn parties_and_progress_work_without_flow_list_permission() {
 }
 
 #[tokio::test]
-async fn party_abbreviations_work_in_all_interactive_commands() {
+async fn party_abbreviations_work_in_all_commands() {
     let shared = FakeDatabase::new();
     shared.set_other_nodes(["PartyB", "Notary"].map(|name| fake::entry(name, 1)).into());
     let instance = Instance::start(&shared);
@@ -358,8 +356,7 @@ async fn party_abbreviations_work_in_all_interactive_commands() {
     ] {
         let output = run_text(&mut shell, line).await;
         assert!(output.contains(expected), "{line}: {output}");
-        let error = run_command(&mut script, line).await.unwrap_err();
-        assert_eq!(error.exit_code(), 2, "{line}: {error}");
+        run_ok(&mut script, line).await;
     }
     let unknown = run_command(&mut shell, "run nodeInfoFromParty party: Party").await;
     let text = unknown.unwrap_err().to_string();
@@ -379,7 +376,7 @@ async fn party_abbreviations_work_in_all_interactive_commands() {
 }
 
 #[tokio::test]
-async fn scripts_do_not_resolve_abbreviations() {
+async fn scripts_resolve_parties_but_not_flows() {
     let shared = FakeDatabase::new();
     shared.set_other_nodes(vec![fake::entry("PartyB", 1)]);
     let instance = Instance::start(&shared);
@@ -397,7 +394,22 @@ async fn scripts_do_not_resolve_abbreviations() {
     let flows = run_ok(&mut shell, "flow list").await;
     let flows = flows.as_array().unwrap().iter();
     let received: Vec<_> = flows.map(|flow| &flow["progress"]).collect();
-    assert_eq!(received, [r#"{"to":"PartyB"}"#; 3]);
+    assert_eq!(received, [r#"{"to":"O=PartyB, L=Osaka, C=JP"}"#; 3]);
+}
+
+#[tokio::test]
+async fn retry_after_an_imitator_has_joined_starts_nothing() {
+    let shared = FakeDatabase::new();
+    shared.set_other_nodes(vec![fake::entry("Bob", 1)]);
+    let instance = Instance::start(&shared);
+    let mut script = session(&instance, "ops").await;
+    let start = |to: &str| format!("flow start --no-wait --client-id pay test.Hold to: {to}");
+    let first = run_ok(&mut script, &start("bob")).await;
+    shared.set_other_nodes(["Bob", "BOB"].map(|name| fake::entry(name, 1)).into());
+    assert_fails(&mut script, &start("bob"), 2, "An earlier attempt may have started").await;
+    let again = run_ok(&mut script, &start("O=Bob, L=Osaka, C=JP")).await;
+    assert_eq!(again["flowId"], first["flowId"]);
+    assert_eq!(shared.started.load(Ordering::SeqCst), 1);
 }
 
 /// A [`Sink`] that invokes a callback after each line.

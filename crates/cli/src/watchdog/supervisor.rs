@@ -10,8 +10,11 @@ use std::time::Duration;
 
 use quorate_runtime::Backoff;
 
+use crate::exit::Exit;
 use crate::node::health::NodeHealth;
-use crate::service::{LEASE_HELD, MISCONFIGURED};
+
+const LEASE_HELD: u8 = Exit::LeaseHeld.code();
+const MISCONFIGURED: u8 = Exit::Misconfigured.code();
 
 /// Number of consecutive node exits due to invalid configuration after which the watchdog gives up.
 /// It retries at first, because a file may still be being written.

@@ -80,6 +80,12 @@ async fn hostile_requests_are_refused(database: Database) {
     assert_refused(approve(&b.registry, &id, false).await, "looks like");
     approve(&b.registry, &id, true).await.unwrap();
     assert_refused(reject(&b.registry, Selection::One(&id), "").await, "is approved");
+
+    // A non-member's request is not taken for the member's own, and does not hide its certificates.
+    b.submit("MODERN OIL", &key()).await.ok();
+    assert_refused(approve(&b.registry, "Modern Oil", true).await, "is ambiguous");
+    let path = doorman::certificates(&b.registry, "modern oil").await.unwrap();
+    assert_eq!(path.name(), member.name());
 }
 
 async fn flood_is_bounded_and_blocks_no_member(database: Database) {

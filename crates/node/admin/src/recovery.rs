@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt;
-use quorate_identity::{SecureHash, X500Name};
+use quorate_identity::{PartyName, SecureHash, X500Name};
 use quorate_ledger::canonical;
 use quorate_ledger::{StateRef, Timestamp, TxId};
 use quorate_node::ForgeryExtent;
@@ -69,7 +69,7 @@ pub struct RecoveryOptions {
     pub start: Start,
     /// The members that are trusted to say that this node observes a transaction. Without this, a
     /// member could put other parties' states into the vault.
-    pub observed: Vec<X500Name>,
+    pub observed: Vec<PartyName>,
     /// The held transactions whose states the operator admits to the vault.
     pub accepted: BTreeSet<TxId>,
     /// The maximum time that is spent on one member. The next recovery continues from there.
@@ -265,6 +265,8 @@ pub struct DepositReport {
 pub struct MemberReport {
     /// The legal name of the member.
     pub name: X500Name,
+    /// Whether the member is in [`RecoveryOptions::observed`].
+    pub is_observed: bool,
     /// The number of transactions that the member listed and that this node lacked, or held only as
     /// in flight.
     pub missing: u64,
@@ -391,6 +393,9 @@ pub async fn recover_node(
     if options.fetch_only && node.prepared().needs_recovery_for_new_key().await? {
         return Err(RecoveryError::NotReset);
     }
+    // This precedes the takeover, so that a mistyped name does not stop a running node.
+    let observed = restore::resolve_members(node.prepared(), &options.observed)?;
+    let options = &RecoveryOptions { observed, ..options.clone() };
     let node = match options.start == Start::TakingOver && !options.dry_run {
         true => node.take_over(quarantine_reason(options)).await?,
         false => node.connect().await?,

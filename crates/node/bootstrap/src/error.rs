@@ -18,6 +18,9 @@ use super::{CONFIGURATION_SUFFIX, MAX_NODES};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BootstrapError {
+    /// An organisation name in the options does not identify one party.
+    #[error(transparent)]
+    UnresolvedName(#[from] quorate_identity::ResolveError),
     /// The network bootstrapper's directory contains no node configurations.
     #[error(
         "{} contains neither *{CONFIGURATION_SUFFIX} files nor node directories with a \
@@ -157,7 +160,7 @@ pub enum BootstrapError {
     /// A notary has both cluster workers and database nodes, and the latter may still sign.
     #[error(
         "the notary {notary} has both cluster workers and a database notary, which would allow \
-         double spends; run `quorate notary migrate` on the database notary, and copy the file \
+         double spends; run `quorate notary seal` on the database notary, and copy the file \
          notary-sealed from its base directory to {}",
         .directory.display()
     )]
@@ -175,7 +178,7 @@ pub enum BootstrapError {
     InitialDigestMismatch {
         /// The legal name of the worker.
         worker: X500Name,
-        /// The initial digest that `quorate notary migrate` recorded, or zero for a new notary.
+        /// The initial digest that `quorate notary seal` recorded, or zero for a new notary.
         digest: SecureHash,
     },
     /// A notary service has the same legal name as a node.

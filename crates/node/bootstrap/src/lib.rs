@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_identity::{Identity, NodeKeys, PublicKey, UnixTime, X500Name};
+use quorate_identity::{Identity, NodeKeys, PartyName, PublicKey, UnixTime, X500Name};
 use quorate_ledger::Timestamp;
 use quorate_ledger::contract_policy::ContractPolicy;
 use quorate_ledger::network::{NotaryInfo, SignedNodeInfo};
@@ -66,7 +66,7 @@ pub struct BootstrapOptions {
     /// The directory that contains `*_node.conf` files, node directories and node infos.
     pub directory: PathBuf,
     /// The identities in node infos that become notaries, and whether each is validating.
-    pub notaries: BTreeMap<X500Name, bool>,
+    pub notaries: BTreeMap<PartyName, bool>,
     /// The lowest platform version that may join the network.
     pub minimum_platform_version: Option<u32>,
     /// The network's maximum message size in bytes. If this or another network parameter option is
@@ -81,7 +81,7 @@ pub struct BootstrapOptions {
     /// The final histories of the notaries that the directory no longer provides.
     pub notary_histories: Vec<Export>,
     /// Former notaries whose signatures, including past ones, are no longer trusted.
-    pub distrusted_notaries: Vec<X500Name>,
+    pub distrusted_notaries: Vec<PartyName>,
     /// If set, changed network parameters are proposed to the nodes instead of taking effect
     /// immediately.
     pub proposal: Option<ProposalOptions>,
@@ -218,7 +218,7 @@ pub fn bootstrap(
     let desired = parameters.apply_options(options, notaries, now)?;
     histories::distribute(&options.notary_histories, &desired, &plan, &work_dir)?;
     warnings.extend(parameters.removed_notary_warnings(&desired));
-    warnings.extend(parameters.ineffective_distrust_warnings(options, &desired));
+    warnings.extend(parameters.distrust_warnings(options, &desired)?);
     if desired.notaries.is_empty() {
         warnings.push(
             "no configuration defines a notary, so no states can be created in this network"

@@ -115,7 +115,12 @@ impl Members {
             let notary = node.configuration.notary.as_ref()?;
             Some((node.notary_name()?, &notary.service.validating))
         });
-        for (name, &validating) in configured.chain(&options.notaries) {
+        let known = Vec::from_iter(parties().map(|party| party.name));
+        let mut requested = BTreeMap::new();
+        for (name, &validating) in &options.notaries {
+            requested.insert(name.resolve(&known)?, validating);
+        }
+        for (name, &validating) in configured.chain(&requested) {
             let mut named = parties().filter(|party| party.name == *name);
             let identity = named.next().filter(|first| {
                 named.all(|other| other == *first)

@@ -117,7 +117,7 @@ impl ExistingParameters {
         };
         let histories =
             Vec::from_iter(options.notary_histories.iter().map(|it| it.index().clone()));
-        parameters.replace_notaries(notaries, &histories, &options.distrusted_notaries)?;
+        parameters.replace_notaries(notaries, &histories, &self.distrusted(options)?)?;
         if let Some(version) = options.minimum_platform_version {
             parameters.minimum_platform_version = version;
         }
@@ -147,6 +147,15 @@ impl ExistingParameters {
     pub(crate) fn has_history(&self, history: &Index) -> bool {
         let former = self.newest.as_ref().and_then(|(_, it)| it.former_notary(&history.notary));
         former.is_some_and(|former| former.history == history.digest())
+    }
+
+    /// Returns the legal names of the notaries to distrust, which are current or former ones.
+    fn distrusted(&self, options: &BootstrapOptions) -> Result<Vec<X500Name>, BootstrapError> {
+        let current = self.notaries().iter().map(|it| &it.identity.name);
+        let former = self.newest.iter().flat_map(|(_, newest)| &newest.former_notaries);
+        let known = Vec::from_iter(current.chain(former.map(|it| &it.identity.name)));
+        let names = options.distrusted_notaries.iter();
+        names.map(|name| Ok(name.resolve(known.iter().copied())?)).collect()
     }
 
     /// Returns the notaries listed in the existing network parameters.
@@ -190,12 +199,12 @@ impl ExistingParameters {
             .collect()
     }
 
-    /// Returns a warning for each request to distrust a notary that has no effect.
-    pub(crate) fn ineffective_distrust_warnings(
+    /// Returns the outcome of each request to distrust a notary, with the notary's legal name.
+    pub(crate) fn distrust_warnings(
         &self,
         options: &BootstrapOptions,
         desired: &NetworkParameters,
-    ) -> Vec<String> {
+    ) -> Result<Vec<String>, BootstrapError> {
         let newest = self.newest.iter().map(|(_, newest)| newest);
         // Compare identities, not names. A notary that was replaced after a key theft has the same
         // name as its successor.
@@ -208,17 +217,15 @@ impl ExistingParameters {
             .chain(options.notary_histories.iter().map(|history| &history.index().notary))
             .map(|notary| &notary.name)
             .collect();
-        let distrusted = options.distrusted_notaries.iter();
-        distrusted
-            .filter(|name| !distrusted_names.contains(name))
-            .map(|name| {
-                format!(
-                    "distrusting {name} has no effect: either the network trusts no notary \
-                     of this name, or a configuration in this directory still provides it and \
-                     must be removed first"
-                )
-            })
-            .collect()
+        let describe = |name: &X500Name| match distrusted_names.contains(name) {
+            true => format!("the new parameters distrust {name}"),
+            false => format!(
+                "distrusting {name} has no effect: either the network trusts no notary \
+                 of this name, or a configuration in this directory still provides it and \
+                 must be removed first"
+            ),
+        };
+        Ok(self.distrusted(options)?.iter().map(describe).collect())
     }
 
     /// Returns the network parameters that the bootstrapper distributes to the nodes.

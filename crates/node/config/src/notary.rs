@@ -120,7 +120,7 @@ pub(crate) fn decode(
             "ordering",
             "cannot be combined with notary.jpa.dataSourceProperties, because each worker of a \
              notary cluster keeps spent states in its own database; remove one of them. To move \
-             an existing notary to a cluster, run `quorate notary migrate` first",
+             an existing notary to a cluster, run `quorate notary seal` first",
         );
     } else if ordering.is_some() && !section.has("serviceLegalName") {
         section.report_problem(

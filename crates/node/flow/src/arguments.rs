@@ -31,8 +31,10 @@ pub(crate) fn legal_name_fields<F: DeserializeOwned>() -> Vec<&'static str> {
         return Vec::new();
     };
     let name_error = name_error.to_string();
+    // A tuple that starts with a name fails in another way, before it reaches the end of this list.
+    let list = [["O=Sample, L=Osaka, C=JP"; 16].as_slice(), &[INVALID_NAME]].concat();
     let is_name = |field: &&str| {
-        [json!(INVALID_NAME), json!([INVALID_NAME])].into_iter().any(|value| {
+        [json!(INVALID_NAME), json!(list)].into_iter().any(|value| {
             serde_json::from_value::<F>(json!({ (*field): value }))
                 .is_err_and(|error| error.to_string() == name_error)
         })
@@ -124,6 +126,7 @@ mod tests {
         guests: Vec<X500Name>,
         seats: u32,
         places: Vec<String>,
+        account: (X500Name, String),
     }
 
     #[derive(Deserialize)]

@@ -113,7 +113,7 @@ pub enum NodeKeysError {
     /// The node has no keys, and keys are generated automatically only in development mode.
     #[error(
         "there are no keys for {name} in {}: expected {NODE_KEY_STORE}, {SSL_KEY_STORE} and \
-         {TRUST_STORE}. For a new node, run `quorate node initial-registration`. For an existing \
+         {TRUST_STORE}. For a new node, run `quorate node register`. For an existing \
          node, copy the directory from its other instance or a backup. For development only, use \
          `quorate network bootstrap --dir DIR` or set devMode = true{}",
         .directory.display(),
@@ -129,7 +129,7 @@ pub enum NodeKeysError {
     },
     /// The node has no keys yet, because its first registration has not finished.
     #[error(
-        "the registration in {} is unfinished; run `quorate node initial-registration` again to \
+        "the registration in {} is unfinished; run `quorate node register` again to \
          resume it", .0.display()
     )]
     Unregistered(PathBuf),
@@ -171,7 +171,7 @@ pub enum NodeKeysError {
     /// mode.
     #[error(
         "the keys in {} belong to the INSECURE development root, under which anyone can \
-         issue certificates; with devMode = false, run `quorate node initial-registration` in a \
+         issue certificates; with devMode = false, run `quorate node register` in a \
          new base directory",
         .directory.display()
     )]
@@ -182,7 +182,7 @@ pub enum NodeKeysError {
     /// The configuration names a notary service, but the key store has no key for it.
     #[error(
         "notary.serviceLegalName is {service}, but {} holds no key of that service; add it \
-         with `quorate node initial-registration` (with --notary-key if another worker has it), \
+         with `quorate node register` (with --notary-key if another worker has it), \
          or with `quorate network bootstrap --dir DIR`",
         .directory.display()
     )]
@@ -229,7 +229,7 @@ pub enum NodeKeysError {
     #[error(
         "the HSM holds the identity key but not the secret key {label:?}, which encrypts the \
          node's deposits; copy it from the original token or a backup with the HSM's tools. Only \
-         if no copy exists, run `quorate node hsm generate`: earlier deposits then stay unreadable"
+         if no copy exists, run `quorate keys generate hsm`: earlier deposits then stay unreadable"
     )]
     DepositSecretMissing {
         /// The label of the missing secret key.
@@ -784,12 +784,12 @@ fn is_renewable(keys: &NodeKeys, now: UnixTime) -> bool {
 fn remedy(error: &PathError, keys: &NodeKeys, now: UnixTime) -> &'static str {
     match error {
         PathError::Expired { .. } if is_renewable(keys, now) => {
-            "`quorate node renew-certificates` issues new certificates for the same identity"
+            "`quorate keys renew` issues new certificates for the same identity"
         }
         PathError::Expired { .. } => {
             "a CA or notary service certificate has expired, and the node cannot renew it; \
-             request new certificates for the same keys from the network's CA with `quorate node \
-             initial-registration --renew`"
+             request new certificates for the same keys from the network's CA with `quorate keys \
+             renew --node-ca`"
         }
         PathError::NotYetValid { .. } => "check this host's clock",
         PathError::UntrustedRoot { .. } | PathError::BadSignature { .. } => {

@@ -229,7 +229,7 @@ pub enum SchemaError {
     /// The database lacks migrations that this binary requires.
     #[error(
         "the database schema is not current, {} missing: {}; run \
-         `quorate database execute-migration{command_args}` (or set database.runMigration = true)",
+         `quorate database migrate{command_args}` (or set database.runMigration = true)",
         if .pending.len() == 1 { "one migration is" } else { "migrations are" },
         .pending.join(", ")
     )]
@@ -306,7 +306,7 @@ pub enum SchemaError {
     /// Another schema migration is running and holds the database's migration lock.
     #[error(
         "another migration is running ({holder}): wait for it, or run \
-         `quorate database release-lock{command_args}` if it hangs"
+         `quorate database migrate --take-over{command_args}` if it hangs"
     )]
     Locked {
         /// A description of the session or process that holds the migration lock.
@@ -318,7 +318,7 @@ pub enum SchemaError {
     /// The database user lacks the privileges to change the schema.
     #[error(
         "the database user is not allowed to change the schema: {reason}; run the migration \
-         as a privileged user: `quorate database execute-migration{command_args} \
+         as a privileged user: `quorate database migrate{command_args} \
          --db-admin-user USER --db-admin-password-file FILE`"
     )]
     NotAllowed {

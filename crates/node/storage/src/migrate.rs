@@ -270,29 +270,6 @@ fn application_migrations(
     all
 }
 
-/// Returns a SQL script that creates the tables of the given application schemas, or an empty
-/// string if there are none. An operator can review the script, or run it on a database that does
-/// not have these tables yet, with or without the core tables.
-///
-/// On PostgreSQL, the tables are created in `schema` if it is given, and otherwise according to the
-/// `search_path` of the user who runs the script.
-///
-/// # Errors
-/// Returns an error if an application schema is invalid.
-pub fn application_sql(
-    engine: Engine,
-    schema: Option<&str>,
-    applications: Vec<MappedSchema>,
-) -> Result<String, Error> {
-    let applications = Schemas::new(engine, applications)?;
-    let mut changes = String::new();
-    for (index, mapped) in applications.mapped.iter().enumerate() {
-        let migrations = application_migrations(engine, &mapped.schema, index);
-        changes.extend(migrations.iter().map(|known| known.script(engine)));
-    }
-    Ok(wrap_in_transaction(engine, schema, &changes))
-}
-
 /// Wraps `changes` in a script that applies them atomically, in `schema` if given. Returns an empty
 /// string if there are no changes.
 fn wrap_in_transaction(engine: Engine, schema: Option<&str>, changes: &str) -> String {

@@ -713,7 +713,7 @@ pub enum RejectionError {
     NotaryReplicated,
     /// The unit would use spent states that were sealed for a migration to a notary cluster.
     #[error(
-        "`quorate notary migrate` has permanently sealed this database of spent states; start \
+        "`quorate notary seal` has permanently sealed this database of spent states; start \
          the workers of the notary cluster instead"
     )]
     NotarySealed,

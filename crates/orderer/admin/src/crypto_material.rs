@@ -51,8 +51,8 @@ pub enum CryptoError {
     /// The output directory of an organisation already exists, and its keys must not be
     /// overwritten.
     #[error(
-        "{} already exists and its keys will not be replaced: run `quorate crypto extend` to \
-         add missing material, or choose another output directory",
+        "{} already exists and its keys will not be replaced: run `quorate keys generate fabric \
+         --extend` to add missing material, or choose another output directory",
         .0.display()
     )]
     Exists(PathBuf),

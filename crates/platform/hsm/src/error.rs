@@ -43,8 +43,8 @@ pub enum HsmError {
     },
     /// The HSM token has no key with the requested label.
     #[error(
-        "the token {token:?} holds no key {label:?}; create the key with `quorate node hsm \
-         generate`"
+        "the token {token:?} holds no key {label:?}; create the key with `quorate keys generate \
+         hsm`"
     )]
     KeyMissing {
         /// The label of the token.

@@ -38,6 +38,8 @@ pub mod name;
 pub mod node_keys;
 pub mod obfuscation;
 pub mod party;
+#[cfg(not(target_family = "wasm"))]
+mod party_name;
 pub mod password_hash;
 pub mod path;
 pub mod pem;
@@ -69,6 +71,7 @@ pub use {
     key_store::{KeyStore, KeyStoreError},
     keys::KeyPair,
     node_keys::NodeKeys,
+    party_name::{PartyName, ResolveError},
     path::PathError,
     sealing::{SealingKey, SealingKeyError, SealingKeyId},
     signing::{RemoteError, RemoteSigner, SigningError, SigningKey},

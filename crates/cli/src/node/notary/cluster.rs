@@ -1,12 +1,11 @@
-//! `quorate notary cluster` and `quorate notary rotate-key`: generate a notary cluster, and change
-//! its workers and record keys.
+//! `quorate notary cluster`: generates a notary cluster, and changes its workers and record keys.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use quorate_identity::X500Name;
 use quorate_node_network::map::node_info_file;
 use quorate_notary_cluster::generate::{
@@ -15,21 +14,11 @@ use quorate_notary_cluster::generate::{
 
 const DOORMAN_HINT: &str = "If the network has a doorman, do not run the bootstrapper or copy node \
     infos. Add networkServices and notary.ordering.initialDigest to each worker's node.conf, and \
-    run `quorate node initial-registration` on its machine. All workers but the first need \
+    run `quorate node register` on its machine. All workers but the first need \
     --notary-key.";
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Generate a notary cluster, create its channel, or add or remove one of its workers
-    #[command(subcommand)]
-    Cluster(ClusterCommand),
-    /// Replace the key that encrypts the records of a notary cluster, in two phases
-    #[command(subcommand)]
-    RotateKey(Phase),
-}
-
-#[derive(Subcommand)]
-pub(super) enum ClusterCommand {
     /// Write the keys, configurations and genesis block of a cluster into a network directory
     Generate(GenerateArguments),
     /// Join the orderers of a new cluster to its channel, once. All of them must be running
@@ -71,6 +60,18 @@ pub(super) enum ClusterCommand {
         #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
         timeout: u64,
     },
+    /// Replace the key that encrypts the cluster's records, in two phases: --add, then --activate
+    #[command(group = ArgGroup::new("phase").required(true))]
+    RotateKey {
+        #[command(flatten)]
+        admin: AdminDirectory,
+        /// Add a key with which workers decrypt, but do not encrypt yet, and print its ID
+        #[arg(long, group = "phase")]
+        add: bool,
+        /// Encrypt with this added key. Every worker must already have been restarted with it
+        #[arg(long, value_name = "ID", group = "phase")]
+        activate: Option<String>,
+    },
 }
 
 #[derive(Args)]
@@ -90,22 +91,6 @@ pub(super) struct GenerateArguments {
     validating: bool,
 }
 
-#[derive(Subcommand)]
-pub(super) enum Phase {
-    /// Add a key with which workers decrypt, but do not encrypt yet
-    Add {
-        #[command(flatten)]
-        admin: AdminDirectory,
-    },
-    /// Encrypt with an added key. Every worker must already have been restarted with that key
-    Activate {
-        #[command(flatten)]
-        admin: AdminDirectory,
-        /// ID of the key, as `rotate-key add` printed it
-        key: String,
-    },
-}
-
 #[derive(Args)]
 pub(super) struct AdminDirectory {
     /// The cluster's admin directory, which `quorate notary cluster generate` wrote
@@ -121,41 +106,35 @@ impl AdminDirectory {
 
 pub(super) async fn run(command: Command, dev_mode: bool) -> Result<ExitCode> {
     match command {
-        Command::Cluster(ClusterCommand::Generate(arguments)) => {
+        Command::Generate(arguments) => {
             generate_cluster(arguments, dev_mode)?;
         }
-        Command::Cluster(ClusterCommand::CreateChannel { admin, orderers, timeout }) => {
+        Command::CreateChannel { admin, orderers, timeout } => {
             admin.open()?.create_channel(orderers.as_deref(), Duration::from_secs(timeout)).await?;
             show!(
                 "Created the channel. Back up {}, which records that.",
                 admin.admin_dir.display()
             );
         }
-        Command::Cluster(ClusterCommand::AddWorker {
-            admin,
-            host,
-            p2p_port,
-            rpc_port,
-            operations_port,
-        }) => {
+        Command::AddWorker { admin, host, p2p_port, rpc_port, operations_port } => {
             let address = WorkerAddress { host, p2p_port, rpc_port, operations_port };
             add_worker(&admin.open()?, &address)?;
         }
-        Command::Cluster(ClusterCommand::RemoveWorker { admin, number, timeout }) => {
+        Command::RemoveWorker { admin, number, timeout } => {
             remove_worker(&admin.open()?, number, Duration::from_secs(timeout)).await?
         }
-        Command::RotateKey(Phase::Add { admin }) => {
+        Command::RotateKey { admin, activate: None, .. } => {
             let cluster = admin.open()?;
             let (id, updated) = cluster.add_key()?;
             show!("Added the record key {id}.");
             print_distribution(&cluster, &updated);
             show!(
-                "When EVERY worker has restarted, run: quorate notary rotate-key activate {id} \
-                 --admin-dir {}",
+                "When EVERY worker has restarted, run: quorate notary cluster rotate-key \
+                 --activate {id} --admin-dir {}",
                 admin.admin_dir.display()
             );
         }
-        Command::RotateKey(Phase::Activate { admin, key }) => {
+        Command::RotateKey { admin, activate: Some(key), .. } => {
             let cluster = admin.open()?;
             let updated = cluster.activate_key(&key)?;
             show!("The record key {key} is now first, so workers that load it encrypt with it.");
@@ -234,7 +213,7 @@ async fn remove_worker(cluster: &ClusterAdmin, number: u32, timeout: Duration) -
          1. Stop the worker, and delete its directory on its machine and at {}.\n\
          2. Make additional-node-infos/{} an empty file on every node, also in the network \
          directory. If the network has a doorman, ask its operator to revoke {name} instead.\n\
-         3. Rotate the record key with `quorate notary rotate-key`.\n\
+         3. Rotate the record key with `quorate notary cluster rotate-key`.\n\
          WARNING: every copy of the worker's directory still has the notary's signing key. If one \
          was stolen, replace the notary.",
         revocation.directory.display(),
@@ -279,7 +258,7 @@ mod tests {
         assert_eq!(notary(generate, network.clone()).await.unwrap(), ExitCode::SUCCESS);
         for command in [
             "notary cluster add-worker --host 127.0.0.1 --p2p-port 12002 --admin-dir",
-            "notary rotate-key add --admin-dir",
+            "notary cluster rotate-key --add --admin-dir",
         ] {
             let error = notary(command, network.clone()).await.unwrap_err();
             assert!(error.to_string().contains("not the admin directory"));

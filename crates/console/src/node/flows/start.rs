@@ -9,9 +9,10 @@ use askama::Template;
 use axum::Form;
 use axum::extract::Query;
 use axum::response::{IntoResponse, Redirect, Response};
-use quorate_rpc::ErrorCode;
+use quorate_identity::{PartyName, X500Name};
 use quorate_rpc::api::{self, ClientId, RegisteredFlow};
 use quorate_rpc::methods;
+use quorate_rpc::{ErrorCode, Method};
 use quorate_runtime::Entropy;
 use serde::Deserialize;
 
@@ -71,7 +72,12 @@ impl StartForm {
     async fn start(&mut self, session: &Session) -> Result<api::FlowHandle, PageError> {
         let mut arguments = serde_json::json!({});
         for field in &mut self.fields {
-            match (field.parse(), &field.argument) {
+            let mut value = field.parse();
+            let is_party = field.argument.as_ref().is_some_and(|it| self.flow.parties.contains(it));
+            if is_party && let Some(value) = &mut value {
+                field.error = resolve_parties(session, value).await?;
+            }
+            match (value, &field.argument) {
                 (Some(value), Some(name)) => arguments[name] = value,
                 (Some(value), None) => arguments = value,
                 (None, _) => {}
@@ -115,6 +121,34 @@ impl StartForm {
     fn page(&self) -> Result<Page, PageError> {
         Page::new(SECTION, format!("Start {}", self.flow.name), self)
     }
+}
+
+/// Replaces the organisation names in the value of a party field with legal names. Returns the
+/// field's error, if there is one.
+async fn resolve_parties(
+    session: &Session,
+    value: &mut serde_json::Value,
+) -> Result<Option<String>, PageError> {
+    let mut values = match value {
+        serde_json::Value::Array(items) => Vec::from_iter(items),
+        single => vec![single],
+    };
+    values.retain(|it| it.as_str().is_some_and(|text| !text.contains('=')));
+    // Without the permission, the node reports that the name is incomplete.
+    if values.is_empty() || !session.may_call(Method::NetworkMapSnapshot) {
+        return Ok(None);
+    }
+    let nodes = session.call(methods::NetworkMapSnapshot {}).await?;
+    let identities = nodes.into_iter().flat_map(|node| node.legal_identities);
+    let known: Vec<X500Name> = identities.map(|it| it.party.name).collect();
+    for value in values {
+        let typed = PartyName::Organisation(value.as_str().unwrap_or_default().to_owned());
+        match typed.resolve(&known) {
+            Ok(name) => *value = name.to_string().into(),
+            Err(error) => return Ok(Some(error.to_string())),
+        }
+    }
+    Ok(None)
 }
 
 fn summary(flow: &RegisteredFlow) -> String {

@@ -139,7 +139,16 @@ impl LocalNode {
 
     /// Returns the command `quorate node` for this instance, followed by `arguments`.
     pub fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = (self.process.program)("node");
+        self.command_in("node", arguments)
+    }
+
+    /// Returns a `quorate keys` command for this instance.
+    pub fn keys_command(&self, arguments: &[&str]) -> Command {
+        self.command_in("keys", arguments)
+    }
+
+    fn command_in(&self, group: &str, arguments: &[&str]) -> Command {
+        let mut command = (self.process.program)(group);
         command.arg("--base-directory").arg(&self.directory);
         command.args(arguments);
         if let Some(offset) = self.clock {
@@ -151,6 +160,11 @@ impl LocalNode {
     /// Runs [`Self::command`], which must succeed, and returns its output.
     pub fn run(&self, arguments: &[&str]) -> Result<String> {
         run(&mut self.command(arguments))
+    }
+
+    /// Runs [`Self::keys_command`], which must succeed, and returns its output.
+    pub fn run_keys(&self, arguments: &[&str]) -> Result<String> {
+        run(&mut self.keys_command(arguments))
     }
 
     /// Runs `quorate database` for this instance, which must succeed, and returns its output.

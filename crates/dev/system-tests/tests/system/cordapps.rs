@@ -442,20 +442,20 @@ async fn manual_migration_precedes_the_installation() -> Result<()> {
     let node = network.node("PartyA");
     node.configure(&format!("{}\ndatabase.runMigration = false", node.configuration))?;
     let directory = node.directory.join("cordapps");
-    node.run_database(&["execute-migration"])?;
+    node.run_database(&["migrate"])?;
     notes(1).write_to(&directory);
     node.start().await?;
     let client = node.client().await?;
-    wait_for_rejection(&client, "execute-migration").await?;
-    ensure_contains(&node.run_database(&["dry-run"])?, &[r#"CREATE TABLE "notes""#])?;
-    node.run_database(&["execute-migration"])?;
+    wait_for_rejection(&client, "database migrate").await?;
+    ensure_contains(&node.run_database(&["migrate", "--dry-run"])?, &[r#"CREATE TABLE "notes""#])?;
+    node.run_database(&["migrate"])?;
     wait_for_version(&client, 1).await?;
 
     // The operator migrates for an upgrade, and then abandons it.
     node.signal(Signal::TERM)?;
     node.wait_for_exit().await?;
     let file = notes(2).write_to(&directory);
-    ensure_contains(&node.run_database(&["execute-migration"])?, &["notes.length"])?;
+    ensure_contains(&node.run_database(&["migrate"])?, &["notes.length"])?;
     fs::remove_file(file)?;
     node.start().await?;
     assert_eq!(write(&client, "old release").await?, 1);

@@ -30,9 +30,9 @@ async fn commands_migrate_a_notary_to_a_generated_cluster() {
     let bootstrap = || run("network bootstrap --dir .");
     bootstrap().assert_success(&["is initialised"]);
     run("notary cluster generate").assert_success(&[]);
-    bootstrap().assert_failure(&["quorate notary migrate"]);
+    bootstrap().assert_failure(&["quorate notary seal"]);
 
-    let migrate = |base| run(&format!("notary migrate -b {base} --worker notary-worker1 initial"));
+    let migrate = |base| run(&format!("notary seal -b {base} --worker notary-worker1 initial"));
     quorate_testkit::directory::copy(&network.join("old"), &network.join(".machine")).unwrap();
     let mut command = Command::from(quorate_command(network, &["node", "-b", ".machine"]));
     let console = network.join("console.log");

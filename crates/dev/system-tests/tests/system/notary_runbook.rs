@@ -65,14 +65,14 @@ async fn wiped_worker_needs_only_the_snapshot_and_the_new_key() -> Result<()> {
         CommandOutput::from(quorate_command(network, &arguments).output().unwrap())
     };
     let rotate =
-        |phase: &str| run(&format!("notary rotate-key {phase} --admin-dir {prefix}-admin"));
+        |phase: &str| run(&format!("notary cluster rotate-key {phase} --admin-dir {prefix}-admin"));
     let snapshot = |verb: &str, number: u32| {
         run(&format!("notary snapshot {verb} -b {prefix}-worker{number} snapshot"))
     };
 
-    let key = word_after(&rotate("add"), "record key ")?;
+    let key = word_after(&rotate("--add"), "record key ")?;
     restart_workers(&mut cluster).await?;
-    rotate(&format!("activate {key}")).assert_success(&[]);
+    rotate(&format!("--activate {key}")).assert_success(&[]);
     restart_workers(&mut cluster).await?;
     let rotated_at = cluster.status(2)?.block.unwrap();
     for number in 1..=PAYMENTS {

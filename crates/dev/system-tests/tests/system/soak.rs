@@ -169,7 +169,7 @@ impl Soak {
             }
             Task::RenewCertificates => {
                 self.operator
-                    .register(self.cluster.network.node(SURVIVORS[0]), &["--renew"])
+                    .recertify(self.cluster.network.node(SURVIVORS[0]), &["renew", "--node-ca"])
                     .await?;
                 for node in self.cluster.network.instances("PartyB") {
                     let is_reloaded = async || node.log().contains("reloaded the key stores");

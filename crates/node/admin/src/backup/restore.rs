@@ -221,7 +221,7 @@ impl Backup {
             && let Err(error) = Box::pin(fill_package_tables(configuration, apps, &store)).await
         {
             let error = error.message_with_code();
-            tracing::warn!(error, "run `quorate database execute-migration` after the restore");
+            tracing::warn!(error, "run `quorate database migrate` after the restore");
         }
         store.close().await;
         restored?;

@@ -1,4 +1,4 @@
-//! `quorate notary migrate`: seals the spent states of a database notary, and exports them as the
+//! `quorate notary seal`: seals the spent states of a database notary, and exports them as the
 //! first snapshot of a notary cluster.
 //!
 //! The seal is one commit, after which the old notary decides nothing. The export starts only then,
@@ -104,7 +104,7 @@ pub enum MigrationError {
     /// The database was sealed, but the export failed.
     #[error(
         "the notary is sealed, but its spent states are not exported; remove the cause and run \
-         `quorate notary migrate` again"
+         `quorate notary seal` again"
     )]
     Export(#[source] Box<MigrationError>),
 }

@@ -170,7 +170,7 @@ impl<'a> MemberRecovery<'a> {
             deposited,
             held: BTreeMap::new(),
             proven_attachments: BTreeSet::new(),
-            is_observed: options.observed.contains(&name),
+            is_observed: options.observed.contains(&name.clone().into()),
             is_notary,
             timeout: options.member_timeout,
             time_used: Duration::ZERO,
@@ -179,6 +179,7 @@ impl<'a> MemberRecovery<'a> {
             needs_pass: false,
             is_first_pass: true,
             report: MemberReport {
+                is_observed: options.observed.contains(&name.clone().into()),
                 name,
                 missing: 0,
                 recovered: 0,

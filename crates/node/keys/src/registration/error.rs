@@ -34,7 +34,9 @@ pub enum RegistrationError {
     )]
     KeyLocation(&'static str),
     /// Another process holds the registration lock.
-    #[error("another initial-registration is running for this node; wait for it, or stop it")]
+    #[error(
+        "another registration, renewal or replacement is running for this node; wait for it, or stop it"
+    )]
     Running,
     /// A registration in another mode has left this pending key store.
     #[error(
@@ -63,8 +65,8 @@ pub enum RegistrationError {
     /// The trust store in this directory has none of the given roots.
     #[error(
         "{} already has keys, and its trust store does not contain this root. If the network is \
-         changing its root, run `quorate node trust add`, then register with --renew. To join \
-         another network, use a new base directory", .0.display()
+         changing its root, run `quorate keys trust`, then `quorate keys renew --node-ca`. \
+         To join another network, use a new base directory", .0.display()
     )]
     OtherNetwork(PathBuf),
     /// The existing keys belong to another node or notary.

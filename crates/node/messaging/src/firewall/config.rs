@@ -629,8 +629,8 @@ fn float_outer(section: Section<'_>, defaults: &Defaults<'_>) -> Option<FloatOut
         section.report_problem(
             "tunnelSSLConfiguration",
             "is missing, and with a node's TLS key a compromised float could impersonate that \
-             node; generate dedicated keys for the link with quorate firewall \
-             generate-internal-tunnel-ssl-keystores",
+             node; generate dedicated keys for the link with quorate keys \
+             generate firewall --link tunnel",
         );
     }
     section.finish();

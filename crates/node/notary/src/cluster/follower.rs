@@ -217,7 +217,7 @@ impl<'a> Follower<'a> {
         if stored.has_database_spends {
             return Err(halted(
                 "its database has spent states that are not from the channel; use `quorate notary \
-                 migrate`, and give the worker a new database",
+                 seal`, and give the worker a new database",
             ));
         }
         let found = checkpoint.initial_digest();

@@ -105,6 +105,10 @@ pub enum RequestError {
     NotWorker,
     #[error("the network map has no such {0}; see `run networkMapSnapshot` in the shell")]
     NoTarget(&'static str),
+    #[error(transparent)]
+    InvalidName(#[from] quorate_identity::NameError),
+    #[error(transparent)]
+    UnresolvedName(#[from] quorate_identity::ResolveError),
     /// This instance cannot serve or become active. Holds the reason from its readiness report.
     #[error("{0}")]
     CannotTakeOver(String),
@@ -400,7 +404,8 @@ impl NodeControl {
     ) -> Result<Vec<PingResult>, RequestError> {
         let pinger = lock(&self.inner.pinger).clone();
         let pinger = pinger.ok_or_else(|| RequestError::CannotPing(self.role()))?;
-        let results = pinger.ping(name, notaries, clock).await;
+        let name = name.map(str::parse::<quorate_identity::PartyName>).transpose()?;
+        let results = pinger.ping(name.as_ref(), notaries, clock).await?;
         if results.is_empty() {
             let kind = if notaries { "notary" } else { "peer" };
             return Err(RequestError::NoTarget(kind));

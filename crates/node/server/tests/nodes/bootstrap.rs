@@ -327,7 +327,7 @@ fn adding_node_keeps_existing_identities() {
     fixture.remove_node_infos("Notary2");
     fixture.add_node("Notary2", 10040, &notary);
     assert_eq!(fixture.run().unwrap().parameters.epoch, 5);
-    fixture.options.distrusted_notaries = vec![name("Notary"), name("Notary2")];
+    fixture.options.distrusted_notaries = vec!["notary".parse().unwrap(), name("Notary2").into()];
     let report = fixture.run().unwrap();
     assert_eq!(report.parameters.epoch, 6);
     assert!(!report.parameters.is_or_was_notary(left));

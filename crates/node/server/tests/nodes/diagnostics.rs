@@ -182,7 +182,8 @@ async fn ping_reports_each_peer_and_notary() {
     assert_eq!(ping(Some(name("Notary").as_str()), false).await, [up()]);
     assert_eq!(ping(None, true).await, [up()]);
     assert!(ping(Some("PartyB"), true).await.is_empty());
-    assert!(ping(Some("PartyC"), false).await.is_empty());
+    let unknown = a.socket.ping(Some("PartyC".to_owned()), false).await.unwrap_err();
+    assert!(unknown.to_string().contains("no party 'PartyC'; similar names"), "{unknown}");
     stop_all([a, notary]).await;
 }
 

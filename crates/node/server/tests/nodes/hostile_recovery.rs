@@ -320,7 +320,7 @@ async fn member_cannot_inject_transactions_or_stall_a_recovery() {
 
     // The operator confirms that the node observes this member's transactions.
     let options = RecoveryOptions {
-        observed: vec![name("PartyB")],
+        observed: vec!["partyb".parse().unwrap()],
         member_timeout: Duration::from_secs(1),
         ..RecoveryOptions::default()
     };
@@ -387,7 +387,8 @@ async fn member_cannot_plant_states_without_consent(#[values(false, true)] is_or
         async |table: &str| rows(&world, "PartyA", &format!("SELECT 1 FROM {table}")).await.len();
 
     // Observing a member is no consent to states of one's own.
-    let options = RecoveryOptions { observed: vec![name("PartyB")], ..RecoveryOptions::default() };
+    let options =
+        RecoveryOptions { observed: vec![name("PartyB").into()], ..RecoveryOptions::default() };
     let report = recover(&world, "PartyA", options.clone()).await;
     assert_eq!(count("vault_states WHERE state IS NOT NULL").await, 0);
     assert_eq!(count("transactions WHERE status = 0").await, 0);

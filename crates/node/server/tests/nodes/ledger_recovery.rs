@@ -472,7 +472,7 @@ async fn observer_recovers_other_states_only_from_a_named_member() {
     delete_database(&world, "PartyB");
     lose_deposits(&world, "PartyB").await;
 
-    for (observed, states) in [(vec![], 0), (vec![name("PartyA")], 1)] {
+    for (observed, states) in [(vec![], 0), (vec![name("PartyA").into()], 1)] {
         let options = RecoveryOptions { observed, ..RecoveryOptions::default() };
         let report = recover(&world, "PartyB", options).await;
         let report = except_lost_deposits(report);

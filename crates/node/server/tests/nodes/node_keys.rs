@@ -148,7 +148,7 @@ fn production_mode_requires_existing_keys() {
     let passwords = Passwords::new("one", "two");
     let options = passwords.production_options(directory.path(), &party);
     let error = load_error(&options, NOW);
-    for word in ["nodekeystore.json", "quorate node initial-registration", "devMode = true"] {
+    for word in ["nodekeystore.json", "quorate node register", "devMode = true"] {
         assert_contains(&error, word);
     }
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
@@ -230,7 +230,7 @@ fn renewal_is_not_suggested_for_ca_or_notary_certificates() {
     let check = |expiry: UnixTime| {
         let error = load_error(&options, expiry.plus_seconds(1));
         assert_contains(&error, "the node cannot renew it");
-        assert!(!error.contains("renew-certificates"), "{error}");
+        assert!(!error.contains("`quorate keys renew`"), "{error}");
     };
     check(keys.node_ca().path().expires_at());
 
@@ -253,7 +253,7 @@ fn expired_certificates_can_be_renewed() {
     let options = passwords.production_options(directory.path(), &party);
     let late = keys.expires_at().plus_days(1);
     let error = load_error(&options, late);
-    assert_contains(&error, "quorate node renew-certificates");
+    assert_contains(&error, "`quorate keys renew`");
     assert!(renew_certificates(&options, late).unwrap() > late);
     let renewed = load_or_create(&options, late).unwrap();
     assert_eq!(renewed.party(), keys.party());

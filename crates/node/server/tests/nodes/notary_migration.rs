@@ -74,7 +74,7 @@ async fn migrate_and_pay(world: &TestNetwork, notary: &str, old: &[&'static str]
 
     generate(world, notary);
     let refused = try_bootstrap(world).await.unwrap_err();
-    assert_contains(&refused, "run `quorate notary migrate`");
+    assert_contains(&refused, "run `quorate notary seal`");
     let digest = migrate(world, "first").await.unwrap();
     for node in running {
         let failure = node.stopped().await.unwrap();

@@ -124,7 +124,7 @@ async fn rolling_upgrade_with_migration_during_payments() {
     let rejected = world.launch("PartyB", &cold, next()).await;
     let rejected = rejected.err().expect("the tables are not current");
     let reason = quorate_runtime::tasks::error_chain(&rejected);
-    assert_contains(&reason, "execute-migration");
+    assert_contains(&reason, "database migrate");
 
     // The old release keeps running during and after the migration.
     let schemas = next().iter().flat_map(|app| app.schemas()).collect();

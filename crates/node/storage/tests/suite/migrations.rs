@@ -39,7 +39,7 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
     let db = database(engine).await;
     let store = db.empty_store().await;
     let error = migrate::check_current(&store).await.unwrap_err();
-    assert_contains(&error, "quorate database execute-migration");
+    assert_contains(&error, "quorate database migrate");
     let pending = ["quorate 1", "app:coin 1", "app:coin 2"];
     assert_eq!(schema_error(error), not_current(&pending));
     let script = migrate::dry_run(&store).await.unwrap();
@@ -94,9 +94,9 @@ async fn dry_run_script_migrates_database(#[values(Sqlite, Postgres)] engine: En
 /// The script must work even if the session's `search_path` names another schema.
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn application_script_runs_before_or_after_core_migrations(
+async fn dry_run_script_creates_application_tables_in_the_schema(
     #[values(Sqlite, Postgres)] engine: Engine,
-    #[values(true, false)] before: bool,
+    #[values(true, false)] has_core_tables: bool,
 ) {
     let mut db = database(engine).await;
     if engine == Postgres {
@@ -104,18 +104,10 @@ async fn application_script_runs_before_or_after_core_migrations(
     }
     db.options.schema = Some("party_b".into());
     let store = db.empty_store().await;
-    let schema = db.options.postgres_schema();
-    let script = migrate::application_sql(engine, schema, vec![coins()]).unwrap();
-    if before {
-        db.run_sql(&script).await;
-        let rest = migrate::dry_run(&store).await.unwrap();
-        assert!(!rest.contains("coin_states"), "{rest}");
-        db.run_sql(&rest).await;
-    } else {
-        let bare = db.store_with(Vec::new()).await;
-        migrate::execute(&bare).await.unwrap();
-        db.run_sql(&script).await;
+    if has_core_tables {
+        migrate::execute(&db.store_with(Vec::new()).await).await.unwrap();
     }
+    db.run_sql(&migrate::dry_run(&store).await.unwrap()).await;
     migrate::check_current(&store).await.unwrap();
     let node = node(&db).await;
     node.issue("USD", &[1]).await;
@@ -363,20 +355,22 @@ async fn custom_schema_works_with_restricted_user() {
     assert_eq!(reason, "permission denied for schema party_b");
 }
 
-#[test]
-fn tables_and_indexes_need_distinct_names() {
+#[tokio::test(flavor = "multi_thread")]
+async fn tables_and_indexes_need_distinct_names() {
     let schema = |table: &'static str, index: &'static str| {
         let index = SchemaChange::AddIndex { name: index, columns: vec!["currency"] };
         let versions = vec![coins().versions.remove(0), index];
         MappedSchema { name: table, table, versions, ..coins() }
     };
-    let sql = |schemas: Vec<MappedSchema>| migrate::application_sql(Postgres, None, schemas);
-    sql(vec![schema("bond", "id"), schema("bond_holder", "id")]).unwrap();
+    let db = database(Sqlite).await;
+    let store = db.empty_store().await;
+    let check = |schemas| store.with_schemas(schemas).map(drop);
+    check(vec![schema("bond", "id"), schema("bond_holder", "id")]).unwrap();
     for (schemas, name) in [
         (vec![schema("bond", "holder_id"), schema("bond_holder", "id")], "bond_holder_id"),
         (vec![schema("bond", "holder"), schema("bond_holder", "id")], "bond_holder"),
         (vec![schema("bond", "pkey")], "bond_pkey"),
     ] {
-        assert_contains(&sql(schemas).unwrap_err(), &format!("also has the name {name}"));
+        assert_contains(&check(schemas).unwrap_err(), &format!("also has the name {name}"));
     }
 }

@@ -51,8 +51,8 @@ macro_rules! table {
 table! {
     RPC_WITHOUT_TLS = "rpc-without-tls",
         "lets other machines log in without TLS",
-        "listen on 127.0.0.1, or set rpcSettings.useSsl (see `quorate node \
-         generate-rpc-ssl-settings`)";
+        "listen on 127.0.0.1, or set rpcSettings.useSsl (see `quorate keys \
+         generate rpc`)";
     CLEAR_TEXT_RPC_PASSWORD = "clear-text-rpc-password",
         "is not hashed, and other machines can log in with it",
         "replace it with the output of `quorate keys hash-password`";

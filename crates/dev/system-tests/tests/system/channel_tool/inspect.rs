@@ -120,7 +120,7 @@ fn block_is_verified_against_channel_policy() {
     block[at.unwrap()] = b'N';
     fs::write(&file, &block).unwrap();
     let outcome = inspect(&file, &verify);
-    assert_eq!(outcome.code, 2, "{}", outcome.err);
+    assert_eq!(outcome.code, 1, "{}", outcome.err);
     assert!(outcome.err.starts_with("NOT VERIFIED: "), "{}", outcome.err);
     assert_shows(&outcome.text(), &["data hash: "]);
     assert!(outcome.text().contains("(does not match the data)"));
@@ -128,7 +128,7 @@ fn block_is_verified_against_channel_policy() {
     // The same orderers' signatures, another channel.
     let other = text(&fixture("genesis/fixture1.block"));
     let outcome = inspect(&fixture("chain/12.block"), &["--verify-with", &other]);
-    assert_eq!(outcome.code, 2, "{}", outcome.err);
+    assert_eq!(outcome.code, 1, "{}", outcome.err);
     outcome.assert_stderr(&["the block belongs to channel fixture,"]);
 
     // A genesis block is unsigned, so it verifies only against itself.
@@ -137,7 +137,7 @@ fn block_is_verified_against_channel_policy() {
     inspect(&genesis, &["--verify-with", &same]).assert_success();
     let later = text(&fixture("config-updates/01-batch-size.block"));
     let outcome = inspect(&genesis, &["--verify-with", &later]);
-    assert_eq!(outcome.code, 2, "{}", outcome.err);
+    assert_eq!(outcome.code, 1, "{}", outcome.err);
     outcome.assert_stderr(&["a genesis block is unsigned"]);
 
     let update = fixture("config-updates/01-batch-size.pb");

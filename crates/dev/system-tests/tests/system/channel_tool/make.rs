@@ -27,7 +27,7 @@ fn generates_crypto_material_and_genesis_block() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let organizations = text(&fixture("crypto/crypto-config.yaml"));
-    let generate = ["crypto", "generate", "--config", &organizations, "--output", "crypto"];
+    let generate = ["keys", "generate", "fabric", "--config", &organizations, "--output", "crypto"];
     let generated = quorate(dir, &generate, &[]).assert_success();
     assert_eq!(
         generated,
@@ -175,6 +175,6 @@ fn invalid_profiles_are_rejected() {
     genesis(dir, "Fixture3", "payments", &[])
         .assert_failure(&["error loading MSP configuration for org OrdererOrg from gone/msp"]);
     assert!(!dir.join("genesis.block").exists());
-    let missing = ["crypto", "generate", "--output", "crypto"];
+    let missing = ["keys", "generate", "fabric", "--output", "crypto"];
     quorate(dir, &missing, &[]).assert_failure(&["cannot read crypto-config.yaml"]);
 }

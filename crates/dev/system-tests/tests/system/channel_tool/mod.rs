@@ -1,4 +1,5 @@
-//! End-to-end tests of `quorate channel` and `quorate crypto`, using files recorded from Fabric.
+//! End-to-end tests of `quorate channel` and `quorate keys generate fabric`, using files recorded
+//! from Fabric.
 
 mod documented;
 mod fetch;

@@ -281,7 +281,7 @@ async fn both_ports_require_tls_and_audit_calls_if_rpc_does() -> Result<()> {
     let node = network.node("PartyA");
     let password = node.directory.join("password");
     std::fs::write(&password, "key-store-secret")?;
-    let mut generate = node.command(&["generate-rpc-ssl-settings", "--host", "127.0.0.1"]);
+    let mut generate = node.keys_command(&["generate", "rpc", "--host", "127.0.0.1"]);
     run(generate.arg("--key-store-password-file").arg(password))?;
     let settings = r#"
         enterpriseConfiguration.auditService.eventsToRecord = RPC

@@ -97,12 +97,12 @@ async fn expiring_certificates_cause_a_warning_until_they_are_renewed() -> Resul
     node.clock = Some("+3640d");
     node.start().await?;
     let page = log_in(node.ports.web).await?.page("").await?;
-    let remedy = "<code>quorate node renew-certificates</code>";
+    let remedy = "<code>quorate keys renew</code>";
     ensure_contains(&page, &["P2P TLS certificate expires in", "2 warnings", remedy])?;
 
     network.terminate().await?;
     let node = network.node("PartyA");
-    node.run(&["renew-certificates"])?;
+    node.run_keys(&["renew"])?;
     node.start().await?;
     let warnings = node.client().await?.node_overview().await?.warnings;
     ensure!(warnings.is_empty(), "{warnings:?}");

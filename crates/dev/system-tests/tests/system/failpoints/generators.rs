@@ -34,8 +34,8 @@ fn generated_keys_survive_a_power_failure() {
     for command in [
         "network bootstrap --dir network",
         "notary cluster generate --dir cluster --dev-mode",
-        "node --base-directory node generate-rpc-ssl-settings --key-store-password-file password",
-        "crypto generate",
+        "keys generate rpc --base-directory node --key-store-password-file password",
+        "keys generate fabric",
     ] {
         println!("{command}");
         let arguments = Vec::from_iter(command.split(' '));

@@ -668,6 +668,9 @@ async fn archive_and_import_continue_after_crashes() -> Result<()> {
     let archive = ["archive", &crate::keep_no_history(), "--to", &directory];
     Box::pin(crash_during_job(node, &archive, ARCHIVE)).await?;
     ensure_contains(&block_in_place(|| node.run(&["archive"]))?, &["Pruned: 2 ", "Kept: 0 "])?;
+    let job = block_in_place(|| node.run(&["archive", "--json"]))?;
+    let job: serde_json::Value = serde_json::from_str(&job)?;
+    ensure!(job["state"] == "archived" && job["pruned"] == 2 && job["kept"] == 0, "{job}");
     // The first run left a partial file, and only the last one pruned anything.
     let mut files = Vec::new();
     for entry in fs::read_dir(&directory)? {
@@ -676,7 +679,7 @@ async fn archive_and_import_continue_after_crashes() -> Result<()> {
     files.sort();
     ensure!(files.len() == 4 && files[0].contains(".partial-"));
     let mut verify = crate::quorate("node");
-    verify.args(["archive", "verify", &files[3]]);
+    verify.args(["verify", "--archive", &files[3]]);
     ensure_contains(&run(&mut verify)?, &["2 transaction(s)", "PartyA"])?;
     let error = refusal(|| node.run(&["archive", "import", &files[2]]))?;
     ensure_contains(&error, &["has pruned nothing into"])?;

@@ -65,7 +65,7 @@ async fn payments_survive_killed_and_wiped_brokers() -> Result<()> {
     fs::write(&password, PASSWORD)?;
     fs::write(&trusted, brokers[0].certificate()? + &brokers[1].certificate()?)?;
     let link = keys.path().join("artemis");
-    generate_keys("generate-internal-artemis-ssl-keystores", &link, &password)?;
+    generate_keys("node", &link, &password)?;
     let link = key_store_config(&link, "artemis");
     let user = rabbitmq::USER;
     let secret = rabbitmq::PASSWORD;

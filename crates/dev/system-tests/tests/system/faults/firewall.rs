@@ -78,11 +78,11 @@ impl Firewall {
     }
 }
 
-/// Generates the key stores of an internal link with `quorate firewall`.
-pub(crate) fn generate_keys(kind: &str, dir: &Path, password: &Path) -> Result<()> {
-    let mut command = crate::quorate("firewall");
+/// Generates the key stores of an internal link with `quorate keys generate firewall`.
+pub(crate) fn generate_keys(link: &str, dir: &Path, password: &Path) -> Result<()> {
+    let mut command = crate::quorate("keys");
     command
-        .args([kind, "--directory"])
+        .args(["generate", "firewall", "--link", link, "--directory"])
         .arg(dir)
         .arg("--key-store-password-file")
         .arg(password)
@@ -166,11 +166,8 @@ async fn start_network(engine: Engine) -> Result<(TempDir, Network, Vec<Firewall
             .with_config(&link_keys),
     ];
     let mut network = Network::new(engine, &plans)?;
-    for (kind, dir) in [
-        ("generate-internal-artemis-ssl-keystores", &artemis),
-        ("generate-internal-tunnel-ssl-keystores", &tunnel),
-    ] {
-        generate_keys(kind, dir, &password)?;
+    for (link, dir) in [("node", &artemis), ("tunnel", &tunnel)] {
+        generate_keys(link, dir, &password)?;
     }
     network.start().await?;
 

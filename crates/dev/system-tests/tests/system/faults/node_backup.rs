@@ -30,6 +30,16 @@ async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
     let node = network.node("PartyB");
     ensure_contains(&node.run(&["ping"])?, &["2 of 2 succeeded"])?;
     ensure_contains(&node.run(&["ping", "--notary"])?, &["signed as"])?;
+    let parse = |text: String| serde_json::from_str::<serde_json::Value>(&text);
+    let pinged = parse(node.run(&["ping", "partya", "--json"])?)?;
+    ensure!(pinged[0]["ok"] == true && pinged[0]["elapsedMillis"].is_number(), "{pinged}");
+    ensure!(pinged.as_array().map(Vec::len) == Some(1), "{pinged}");
+    let status = parse(node.run(&["status", "--json"])?)?;
+    ensure!(status["role"] == "active" && status["instances"].is_array(), "{status}");
+    let health = parse(node.run(&["health", "--json"])?)?;
+    ensure!(health["status"] == "ok" && health["node"] == "PartyB", "{health}");
+    let schema = parse(node.run_database(&["status", "--json"])?)?;
+    ensure!(schema["current"] == true && schema["migrations"][0]["state"] == "applied", "{schema}");
     node.run(&["support-bundle", "--to", &bundle])?;
     let client = node.client().await?;
     let cash = json!({ "amount": "1", "currency": "GBP" });
@@ -43,7 +53,8 @@ async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
 
     network.node("PartyA").kill()?;
     ensure!(exit_code(&mut network, &["ping", "PartyA"])? == 1);
-    ensure!(exit_code(&mut network, &["ping", "PartyZ"])? == 2);
+    ensure!(exit_code(&mut network, &["ping", "PartyZ"])? == 3);
+    ensure!(exit_code(&mut network, &["ping", "partya", "--json"])? == 1);
     let recipient = network.node("PartyA").name.clone();
     let payment = json!({ "amount": "1", "currency": "GBP", "recipient": recipient });
     wait_for_synchronous_deposits().await;

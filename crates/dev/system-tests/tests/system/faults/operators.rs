@@ -169,12 +169,12 @@ async fn incompatible_schema_is_rejected() -> Result<()> {
     let generated = &node.configuration;
     node.configure(&generated.replace("runMigration = true", "runMigration = false"))?;
     // The node creates the database file when it first opens it.
-    expect_startup_failure(node, &["quorate database execute-migration", "runMigration"]).await?;
+    expect_startup_failure(node, &["quorate database migrate", "runMigration"]).await?;
     // Follow the advice in the error.
     let missing = node.run_database(&["status"]);
     ensure!(missing.is_err(), "the status reports no error: {missing:?}");
-    ensure_contains(&node.run_database(&["dry-run"])?, &["CREATE TABLE"])?;
-    node.run_database(&["execute-migration"])?;
+    ensure_contains(&node.run_database(&["migrate", "--dry-run"])?, &["CREATE TABLE"])?;
+    node.run_database(&["migrate"])?;
     // Reproduce the state that the generated script leaves.
     let mut database = NodeDatabase::open(&node.database).await?;
     let by_hand = "UPDATE quorate_migrations SET applied_at = -applied_at
@@ -210,11 +210,11 @@ async fn incompatible_schema_is_rejected() -> Result<()> {
     ] {
         within(TIMEOUT, line, async || node.console().contains(line)).await?;
     }
-    let early = node.run_database(&["restored"]).err();
+    let early = node.run(&["recover", "--no-fetch"]).err();
     let early = early.context("the restore was recorded while the node was running")?;
     ensure_contains(&early.to_string(), &["is the active instance of this node"])?;
     node.kill()?;
-    node.run_database(&["restored"])?;
+    node.run(&["recover", "--no-fetch"])?;
     node.configure(&node.configuration)?;
     let mut database = NodeDatabase::open(&node.database).await?;
     let newer = "INSERT INTO quorate_migrations
@@ -313,7 +313,7 @@ async fn rpc_tls_setup_and_certificate_renewal() -> Result<()> {
     let node = network.node("PartyB");
     let password = node.directory.join("rpc-password");
     fs::write(&password, PASSWORD)?;
-    let mut generate = node.command(&["generate-rpc-ssl-settings"]);
+    let mut generate = node.keys_command(&["generate", "rpc"]);
     generate.arg("--key-store-password-file").arg(&password);
     // An environment variable that is not UTF-8 must not break the command.
     generate.env("NOT_TEXT", OsStr::from_bytes(b"\xff"));
@@ -329,7 +329,7 @@ async fn rpc_tls_setup_and_certificate_renewal() -> Result<()> {
 
     let certificates = node.directory.join("certificates");
     let before = fs::read(certificates.join("sslkeystore.json"))?;
-    let output = node.run(&["renew-certificates"])?;
+    let output = node.run_keys(&["renew"])?;
     ensure!(output.contains("New certificates were written"), "{output}");
     let former = fs::read(certificates.join("sslkeystore.json.former"))?;
     ensure!(former == before, "the former key store is kept");

@@ -156,7 +156,7 @@ async fn firewall_waits_for_ports() -> Result<()> {
     let password = root.join("password");
     let keys = root.join("tunnel");
     fs::write(&password, PASSWORD)?;
-    generate_keys("generate-internal-tunnel-ssl-keystores", &keys, &password)?;
+    generate_keys("tunnel", &keys, &password)?;
     let [operations, tunnel, peers] = [(); 3].map(|()| free_port());
     let configuration = format!(
         r#"firewallMode = FloatOuter

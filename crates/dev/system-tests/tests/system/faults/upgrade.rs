@@ -87,7 +87,7 @@ async fn upgrade(mode: Mode) -> Result<()> {
     load.wait_for_payments(batch).await?;
 
     let second = network.node("PartyB-2");
-    run(&mut next_build(second, &["database", "execute-migration"]))?;
+    run(&mut next_build(second, &["database", "migrate"]))?;
     load.wait_for_payments(batch).await?;
     // The old build can still restart on the migrated database.
     stop(second).await?;
@@ -122,7 +122,7 @@ async fn upgrade(mode: Mode) -> Result<()> {
     wait_until_backfilled(first).await?;
 
     // The migration of the release after next declares the next release as the oldest compatible.
-    let mut migration = next_build(first, &["database", "execute-migration"]);
+    let mut migration = next_build(first, &["database", "migrate"]);
     run(migration.env("TEST_LATER_RELEASES", "2"))?;
     first.spawn()?;
     ensure!(!first.wait_for_exit().await?.success());

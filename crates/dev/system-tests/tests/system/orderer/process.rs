@@ -100,7 +100,7 @@ async fn startup_failure_is_reported() {
         .output()
         .unwrap();
     let stderr = String::from_utf8_lossy(&ended.stderr);
-    assert_eq!(ended.status.code(), Some(1), "{stderr}");
+    assert_eq!(ended.status.code(), Some(78), "{stderr}");
     assert!(stderr.starts_with("failed to parse config: "), "{stderr}");
     let reason = "'General' has invalid keys: ListenHost";
     assert!(stderr.contains(reason), "{stderr}");

@@ -56,6 +56,12 @@ impl OrdererClient {
         Self { client: AtomicBroadcastClient::new(endpoint.connect_lazy(), MAX_MESSAGE_BYTES) }
     }
 
+    /// Creates a client for a port without TLS.
+    pub(crate) fn plaintext(port: u16) -> Self {
+        let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}")).unwrap();
+        Self { client: AtomicBroadcastClient::new(endpoint.connect_lazy(), MAX_MESSAGE_BYTES) }
+    }
+
     /// Submits one envelope. Returns the reason as text if it is not acknowledged.
     pub(crate) async fn submit(&self, envelope: RawEnvelope) -> Result<(), String> {
         let mut client = self.client.clone();

@@ -53,7 +53,7 @@ async fn members_pay_under_an_external_ca() -> Result<()> {
     assert!(refusal.contains("the role doorman CA is required"), "{refusal}");
     shell(dir.path(), sign);
     network(&dir, &import).assert_success(&["DC=example"]);
-    network(&dir, "import-crl issuing-ca.crl").assert_success(&[]);
+    network(&dir, "publish issuing-ca.crl").assert_success(&[]);
 
     operator.start().await?;
     let nodes = with_peers(NodeSpec::single("PartyB").with_config("crlCheckSoftFail = false"));
@@ -98,13 +98,18 @@ fn signers_in_an_hsm_are_replaced_revoked_and_retired() {
         assert!(refusal.contains("--hsm-config"), "{refusal}");
 
         root("revoke doorman.pem network-map.pem");
-        let refusal = network(&dir, "import-crl root/root.crl").text();
+        let refusal = network(&dir, "publish root/root.crl").text();
         assert!(refusal.contains("revokes the current signer"), "{refusal}");
         replace_signers();
-        run("import-crl root/root.crl");
+        run("publish root/root.crl");
 
         let listed = run("signers list");
         let former = listed.lines().find_map(|it| it.strip_suffix(" doorman former"));
+        let signers: Vec<serde_json::Value> =
+            serde_json::from_str(&run("signers list --json")).unwrap();
+        let is_former =
+            |it: &&serde_json::Value| it["state"] == "former" && it["role"] == "doorman";
+        assert_eq!(signers.iter().find(is_former).unwrap()["id"], former.unwrap());
         run(&format!("signers retire {}", former.unwrap()));
         assert!(!run("signers list").contains("former"));
         for file in ["root/root.json", "certificates/signers.json"] {

@@ -62,16 +62,14 @@ fn grant(operator: &Operator, node: &LocalNode) -> Result<()> {
     let printed = fs::read_to_string(node.directory.join("registration.log"))?;
     ensure!(printed.contains(&hash), "{printed}");
     let file = file.to_str().context("the path is not UTF-8")?;
-    operator.run(&["key-successions", "check", file]).assert_success(&["PartyB"]);
+    operator.run(&["check-succession", file]).assert_success(&["PartyB"]);
     let other = SecureHash::ZERO.to_string();
     let root = ["root", "replace-key", "--dir=root-1", "--password-file=password"];
     operator
         .run(&[&root[..], &[file, "--hash", &other]].concat())
         .assert_failure(&["another hash"]);
     operator.run_root(&["replace-key", file, "--hash", &hash]);
-    operator
-        .run(&["key-successions", "import", "root-1/key-successions"])
-        .assert_success(&["new: 1"]);
+    operator.run(&["publish", "root-1/key-successions"]).assert_success(&["new: 1"]);
     Ok(())
 }
 
@@ -131,7 +129,7 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
     fs::remove_dir_all(&node.directory)?;
     fs::rename(&original, &node.directory)?;
 
-    operator.register(node, &["--replace-identity"]).await?;
+    operator.recertify(node, &["replace", "--identity"]).await?;
     command(node, &["recover"]).assert_failure(&["key successions do not match"]);
     grant(operator, node)?;
     node.spawn()?;
@@ -193,7 +191,7 @@ async fn replace_stolen_key(loses_database: bool) -> Result<()> {
     let node = network.node("PartyB");
     node.kill()?;
     operator.run(&["revoke", name_b.as_str()]).assert_success(&[]);
-    operator.register(node, &["--replace-identity"]).await?;
+    operator.recertify(node, &["replace", "--identity"]).await?;
     grant(operator, node)?;
     command(node, &["recover"]).assert_contains(&["the node can run again"]);
     node.start().await?;

@@ -48,7 +48,7 @@ async fn wait_for_status(port: u16, expected: u16) -> Result<()> {
 
 /// Registers and starts `node`, and waits until all nodes know each other.
 async fn admit(network: &mut Network, operator: &Operator, mut node: LocalNode) -> Result<()> {
-    operator.register(&node, &[]).await?;
+    operator.register(&node).await?;
     node.start().await?;
     network.nodes.push(node);
     wait_for_members(network, network.nodes.len()).await

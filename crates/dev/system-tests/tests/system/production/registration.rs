@@ -37,13 +37,21 @@ pub(crate) const FAILPOINTS: [&str; 6] = [
 ];
 
 const NAME: &str = "O=Alpha, L=London, C=GB";
-const REGISTER: &str = "node initial-registration -t root.pem";
+const RENEW: &str = "keys renew --node-ca";
+const REPLACE_KEYS: &str = "keys replace";
+const REPLACE_IDENTITY: &str = "keys replace --identity";
 const NOTARY: &str =
     r#"notary { validating = false, serviceLegalName = "O=Notary, L=Oslo, C=NO" }"#;
 const EXPORT_NOTARY_KEY: &str =
     "keys export certificates/nodekeystore.json --password-file password
     --alias distributed-notary-private-key --pkcs12-password-file password --to ../notary.p12";
 const WITH_NOTARY_KEY: &str = "--notary-key ../notary.p12 --notary-key-password-file password";
+
+/// Returns the command line for `options`: a whole `keys` command, or the options of `node register`.
+fn registration(options: &str) -> String {
+    let command = if options.starts_with("keys ") { "" } else { "node register" };
+    format!("{command} {options} -t root.pem")
+}
 
 /// The base directory of a node.
 struct Member(PathBuf);
@@ -84,13 +92,13 @@ impl Member {
     }
 
     fn register(&self, options: &str) -> CommandOutput {
-        self.run(&format!("{REGISTER} {options}"))
+        self.run(&registration(options))
     }
 
     /// Returns the IDs of the pending requests.
     #[track_caller]
     fn submit(&self, options: &str) -> Vec<String> {
-        let output = self.register(&format!("--no-wait {options}"));
+        let output = self.register(&format!("{options} --no-wait"));
         assert_eq!(output.code, 3, "{}", output.text());
         let id = |line: &str| Some(line.strip_prefix("Request ")?.split(' ').next()?.to_owned());
         output.out.lines().filter_map(id).collect()
@@ -131,7 +139,7 @@ impl Member {
             if !options.contains("--resume") {
                 self.remove_unconfirmed_key(&options)?;
             }
-            let mut command = self.command(&format!("{REGISTER} --no-wait {options}"));
+            let mut command = self.command(&registration(&format!("{options} --no-wait")));
             let output = command.env("TEST_FAILPOINT", failpoint).output()?;
             assert_eq!(output.status.signal(), Some(9), "{failpoint}: {output:?}");
             let printed = String::from_utf8(output.stdout)?;
@@ -149,7 +157,7 @@ impl Member {
             // The state after a crash between the two key stores.
             fs::remove_file(self.store(NODE_KEY_STORE))?;
         }
-        self.register(&format!("--no-wait {options}")).assert_success(&["Registered"]);
+        self.register(&format!("{options} --no-wait")).assert_success(&["Registered"]);
         assert_eq!(operator.run(&["requests", "list", "--json"]).out.trim(), "[]");
         Ok(())
     }
@@ -159,7 +167,7 @@ impl Member {
         let stores = ["pending-key-replacement.json", "pending-identity-replacement.json"];
         for store in stores.map(|it| self.store(it)).into_iter().filter(|it| it.exists()) {
             for resume in ["", "--resume other"] {
-                let refused = self.register(&format!("--no-wait {options} {resume}"));
+                let refused = self.register(&format!("{options} --no-wait {resume}"));
                 refused.assert_failure(&["a thief may have planted"]);
             }
             fs::remove_file(store)?;
@@ -190,7 +198,7 @@ fn only_the_requested_certificate_is_installed() -> Result<()> {
     member.register("--csr-out .").assert_failure(&["development root"]);
     set_root(&ca)?;
     member.register("").assert_failure(&["no doorman is configured"]);
-    member.register("--csr-out . --renew").assert_failure(&["no legal identity"]);
+    member.register(&format!("{RENEW} --csr-out .")).assert_failure(&["no legal identity"]);
     member.register("--csr-out .").assert_success(&["node.csr"]);
     member.run("node generate-node-info --dev-mode").assert_failure(&["unfinished"]);
 
@@ -232,15 +240,15 @@ async fn every_mode_resumes_after_kill() -> Result<()> {
     let member = Member::new(dir.path().join("node"), NOTARY)?.of(&operator)?;
     member.join_with_crashes(&operator, "")?;
     let keys = member.keys();
-    member.join_with_crashes(&operator, "--renew")?;
+    member.join_with_crashes(&operator, RENEW)?;
     assert_eq!(member.changed_since(&keys), [false, false, false, true]);
     let keys = member.keys();
-    member.register("--replace-keys").assert_failure(&["409"]);
-    member.register("--renew").assert_failure(&["pending-key-replacement.json"]);
+    member.register(REPLACE_KEYS).assert_failure(&["409"]);
+    member.register(RENEW).assert_failure(&["pending-key-replacement.json"]);
     operator.run(&["revoke", NAME]).assert_success(&[]);
-    member.join_with_crashes(&operator, "--replace-keys")?;
+    member.join_with_crashes(&operator, REPLACE_KEYS)?;
     assert_eq!(member.changed_since(&keys), [true, false, false, true]);
-    member.register("--replace-identity").assert_failure(&["a notary's node"]);
+    member.register(REPLACE_IDENTITY).assert_failure(&["a notary's node"]);
     Ok(())
 }
 
@@ -277,11 +285,11 @@ async fn replace_identity(uses_hsm: bool) -> Result<()> {
     operator.run(&["revoke", NAME]).assert_success(&[]);
     let aliases = [("clientCaKeyAlias", "ca-2"), ("identityKeyAlias", "identity-2")];
     for (option, alias) in aliases.into_iter().filter(|_| uses_hsm) {
-        member.register("--replace-identity").assert_failure(&[option]);
+        member.register(REPLACE_IDENTITY).assert_failure(&[option]);
         member.configure(&format!("enterpriseConfiguration.{option} = {alias}"))?;
     }
-    member.join_with_crashes(&operator, "--replace-identity")?;
-    member.join(&operator, "--renew");
+    member.join_with_crashes(&operator, REPLACE_IDENTITY)?;
+    member.join(&operator, RENEW);
     let (new_secret, new) = load()?;
     assert_eq!(new.party(), old.party());
     assert_ne!(new.legal_identity().key().public(), new.owning_key());
@@ -325,11 +333,11 @@ async fn https_registration_survives_rejection_and_outage() -> Result<()> {
     member.register("").assert_failure(&["was rejected", "no contract"]);
 
     let mut waiting = Process::new(dir.path().join("log"));
-    waiting.spawn(&mut member.command(REGISTER))?;
+    waiting.spawn(&mut member.command(&registration("")))?;
     let prints =
         async |text| within(TIMEOUT, text, async || waiting.output_tail().contains(text)).await;
     prints("waiting for approval").await?;
-    member.register("").assert_failure(&["another initial-registration"]);
+    member.register("").assert_failure(&["another registration"]);
     operator.process.kill()?;
     prints("Retrying").await?;
     operator.run(&["requests", "approve", NAME]).assert_success(&[]);
@@ -357,32 +365,32 @@ fn root_is_removable_only_after_an_offline_renewal() -> Result<()> {
             .assert_success(&["Registered"]);
     };
     join(&operator, "");
-    let trust = |line: &str| member.run(&format!("node trust {line}"));
+    let run_keys = |line: &str| member.run(&format!("keys {line}"));
     let export = "keys export certificates/truststore.json --password-file password --to root.p12
         --alias cordarootca --certificates-only --pkcs12-password-file password";
     member.run(export).assert_success(&[]);
     for file in ["root.p12", "certificates/truststore.json"] {
-        trust(&format!("add {file}")).assert_failure(&["password"]);
-        trust(&format!("add {file} -p {PASSWORD}")).assert_success(&["in use"]);
+        run_keys(&format!("trust {file}")).assert_failure(&["password"]);
+        run_keys(&format!("trust {file} -p {PASSWORD}")).assert_success(&["in use"]);
     }
-    trust("add ../doorman.pem").assert_failure(&["only root certificates"]);
-    let listed = trust("list").out;
+    run_keys("trust ../doorman.pem").assert_failure(&["only root certificates"]);
+    let listed = run_keys("list").out;
     assert_eq!(listed.lines().count(), 1);
     let old = &listed.split_once("SHA-256 ").context("no fingerprint")?.1[..8];
 
     operator.create_root();
     operator.replace_signers();
     fs::copy(operator.root_file(), member.0.join("root.pem"))?;
-    member.register("--renew").assert_failure(&["trust add"]);
-    trust("add root.pem").assert_success(&["Root CA 1", "Root CA 2"]);
-    trust(&format!("remove {old}")).assert_failure(&["is in use"]);
-    join(&operator, "--renew");
+    member.register(RENEW).assert_failure(&["keys trust"]);
+    run_keys("trust root.pem").assert_success(&["Root CA 1", "Root CA 2"]);
+    run_keys(&format!("distrust {old}")).assert_failure(&["is in use"]);
+    join(&operator, RENEW);
     let store = "--store certificates/truststore.json --password-file password";
     let keys = "--key-store certificates/sslkeystore.json --key-store-password-file password";
-    trust(&format!("remove {old} {store}")).assert_failure(&["--key-store"]);
-    trust(&format!("remove root.pem {store} {keys}")).assert_failure(&["is in use"]);
-    trust(&format!("remove {old} {store} {keys}")).assert_success(&[]);
-    assert!(!trust("list").out.contains("Root CA 1"));
+    run_keys(&format!("distrust {old} {store}")).assert_failure(&["--key-store"]);
+    run_keys(&format!("distrust root.pem {store} {keys}")).assert_failure(&["is in use"]);
+    run_keys(&format!("distrust {old} {store} {keys}")).assert_success(&[]);
+    assert!(!run_keys("list").out.contains("Root CA 1"));
     member.run("node generate-node-info").assert_success(&[]);
     Ok(())
 }
@@ -410,17 +418,19 @@ async fn register_with_hsm() -> Result<()> {
     let member = Member::new(dir.path().join("first"), &settings)?.of(&operator)?;
     member.join_with_crashes(&operator, "")?;
     let keys = member.keys();
-    member.join(&operator, "--renew");
+    member.join(&operator, RENEW);
     assert_eq!(member.changed_since(&keys), [false; 4]);
 
     operator.run(&["revoke", NAME]).assert_success(&[]);
     for (option, alias) in [("clientCaKeyAlias", "ca-2"), ("tlsKeyAlias", "tls-2")] {
-        member.register("--replace-keys").assert_failure(&[option]);
+        member.register(REPLACE_KEYS).assert_failure(&[option]);
         member.configure(&format!("enterpriseConfiguration.{option} = {alias}"))?;
     }
-    member.join_with_crashes(&operator, "--replace-keys")?;
+    member.join_with_crashes(&operator, REPLACE_KEYS)?;
     assert_eq!(member.changed_since(&keys), [true, false, false, true]);
-    assert_eq!(member.run("node hsm list").out.lines().count(), 6);
+    let listed: serde_json::Value = serde_json::from_str(&member.run("keys list --json").out)?;
+    assert_eq!(listed["hsmKeys"].as_array().map(Vec::len), Some(6));
+    assert_eq!(listed["roots"][0]["inUse"], true);
     for file in fs::read_dir(member.store(""))? {
         assert!(!fs::read_to_string(file?.path())?.contains("privateKey"));
     }
@@ -453,7 +463,7 @@ async fn revoked_member_pays_again_with_replaced_keys() -> Result<()> {
     let is_cut_off = async || network.node("PartyA").log().contains("is revoked");
     within(TIMEOUT, "PartyA has the CRL", is_cut_off).await?;
     let node = network.node("PartyB");
-    operator.register(node, &["--replace-keys"]).await?;
+    operator.recertify(node, &["replace"]).await?;
     node.start().await?;
     wait_for_members(network, 3).await?;
     traffic.of_party_a().resume();

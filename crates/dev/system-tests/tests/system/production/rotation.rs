@@ -112,7 +112,8 @@ impl Rotation {
 
     async fn renew_with_doorman(&self, organisation: &str) -> Result<()> {
         let operator = &self.production.operator;
-        let register = async |node: &LocalNode| operator.register(node, &["--renew"]).await;
+        let register =
+            async |node: &LocalNode| operator.recertify(node, &["renew", "--node-ca"]).await;
         self.renew_with(organisation, register).await
     }
 
@@ -173,7 +174,7 @@ async fn running_instances_share_renewed_certificates() -> Result<()> {
     let first = chain_on(rotation.node("PartyB-2").ports.p2p)?;
     let identity = rotation.identity_in_map("PartyA", "PartyB").await?;
     let node = rotation.production.network.node("PartyB-1");
-    rotation.production.operator.register(node, &["--renew"]).await?;
+    rotation.production.operator.recertify(node, &["renew", "--node-ca"]).await?;
     within(TIMEOUT, "every instance and the peer have the new certificates", async || {
         for node in rotation.production.network.instances("PartyB") {
             ensure!(chain_on(node.ports.p2p)?[1] != first[1], "{}", node.tail());
@@ -235,7 +236,7 @@ async fn tls_and_node_certificates_are_renewed() -> Result<()> {
     let rotation = Rotation::start(Engine::Sqlite, Mode::HotCold).await?;
     let first = rotation.served_chain().await?;
 
-    let reissue = async |node: &LocalNode| node.run(&["renew-certificates"]).map(drop);
+    let reissue = async |node: &LocalNode| node.run_keys(&["renew"]).map(drop);
     rotation.renew_with("PartyB", reissue).await?;
     let second = rotation.served_chain().await?;
     ensure!(second[0].key_hash() != first[0].key_hash() && second[1] == first[1]);
@@ -261,7 +262,7 @@ async fn intermediate_is_replaced_and_revoked() -> Result<()> {
 
     let operator = &rotation.production.operator;
     operator.run_root(&["revoke", "old-doorman.pem", "old-network-map.pem"]);
-    operator.run(&["import-crl", "root-1/root.crl"]).assert_success(&[]);
+    operator.run(&["publish", "root-1/root.crl"]).assert_success(&[]);
     for node in &rotation.production.network.nodes {
         within(TIMEOUT, "the root's CRL arrives", async || {
             let (_, metrics) = node.get("/metrics").await?;
@@ -282,24 +283,24 @@ async fn rotate_root(engine: Engine, mode: Mode) -> Result<()> {
     let old = rotation.production.operator.root_file();
     rotation.production.operator.create_root();
     let new = rotation.production.operator.root_file();
-    let add = ["trust", "add", new.to_str().unwrap()];
-    let remove = ["trust", "remove", old.to_str().unwrap()];
+    let add = ["trust", new.to_str().unwrap()];
+    let remove = ["distrust", old.to_str().unwrap()];
 
     for organisation in ORGANISATIONS {
-        rotation.node(organisation).run(&add)?;
+        rotation.node(organisation).run_keys(&add)?;
         rotation.roll_out(organisation).await?;
     }
-    let too_early = rotation.node("PartyB").command(&remove).output()?;
-    CommandOutput::from(too_early).assert_failure(&["--renew"]);
+    let too_early = rotation.node("PartyB").keys_command(&remove).output()?;
+    CommandOutput::from(too_early).assert_failure(&["keys renew --node-ca"]);
     rotation.replace_doorman().await?;
     for organisation in ORGANISATIONS {
-        rotation.node(organisation).run(&remove)?;
+        rotation.node(organisation).run_keys(&remove)?;
         rotation.roll_out(organisation).await?;
     }
     rotation.retire_former_doorman().await?;
 
     for node in &rotation.production.network.nodes {
-        let roots = node.run(&["trust", "list"])?;
+        let roots = node.run_keys(&["list"])?;
         ensure_contains(&roots, &["Root CA 2"])?;
         ensure!(!roots.contains("Root CA 1"), "{roots}");
     }

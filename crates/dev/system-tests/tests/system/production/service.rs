@@ -27,13 +27,13 @@ async fn commands_work_without_the_server_which_then_stops_cleanly() -> Result<(
         operator.run(arguments).assert_success(&[expected]);
     };
     submit(NOTARY)?;
-    run(&["requests", "approve", NOTARY], "Approved");
+    run(&["requests", "approve", "notary"], "Approved O=Notary,");
     run(&["requests", "export", NOTARY, "--out=a.pem"], "Wrote");
     CertificatePath::from_pem(&fs::read(directory.path().join("a.pem"))?)?;
     submit("O=N0tary, L=London, C=GB")?;
     run(&["requests", "list"], "is similar to");
     run(&["requests", "reject", "--all"], "Rejected O=N0tary");
-    run(&["parameters", "set", "--notary", NOTARY], "epoch 1");
+    run(&["parameters", "set", "--notary", "Notary"], "epoch 1");
     let deadline = "--deadline=2999-01-01T00:00:00Z";
     run(
         &["parameters", "propose", "--event-horizon=9", "--description=Shorter", deadline],
@@ -43,10 +43,11 @@ async fn commands_work_without_the_server_which_then_stops_cleanly() -> Result<(
     run(&["parameters", "cancel"], "Withdrew");
     run(&["parameters", "propose", "--event-horizon=8", "--description=<b>", deadline], "epoch");
     submit("O=N0tary, L=Leeds, C=GB")?;
-    run(&["revoke", NOTARY, "--force"], "Revoked");
+    operator.run(&["revoke", "Notray"]).assert_failure(&["there is no party", NOTARY]);
+    run(&["revoke", "notary", "--force"], &format!("Revoked {NOTARY}"));
     run(&["members"], "revoked");
     operator.run_root(&["revoke"]);
-    run(&["import-crl", "root-1/root.crl"], "Published");
+    run(&["publish", "root-1/root.crl"], "Published");
 
     operator.start().await?;
     assert_eq!(http::get(operator.operations_port, "/healthz").await?.0, 200);

@@ -139,11 +139,23 @@ impl Operator {
         Ok(pending.await?)
     }
 
-    /// Runs `initial-registration` with the newest root and `arguments`, and approves its request.
-    pub(crate) async fn register(&self, node: &LocalNode, arguments: &[&str]) -> Result<()> {
+    /// Registers a new node under the newest root.
+    pub(crate) async fn register(&self, node: &LocalNode) -> Result<()> {
+        self.approve_request_of(node, node.command(&["register"])).await
+    }
+
+    /// Runs `quorate keys` with `arguments` and the newest root, and approves its request.
+    pub(crate) async fn recertify(&self, node: &LocalNode, arguments: &[&str]) -> Result<()> {
+        self.approve_request_of(node, node.keys_command(arguments)).await
+    }
+
+    async fn approve_request_of(
+        &self,
+        node: &LocalNode,
+        mut command: std::process::Command,
+    ) -> Result<()> {
         let mut registration = Process::new(node.directory.join("registration.log"));
-        let mut command = node.command(&["initial-registration", "-t"]);
-        registration.spawn(command.arg(self.root_file()).args(arguments))?;
+        registration.spawn(command.arg("-t").arg(self.root_file()))?;
         let id = self.pending_request().await.with_context(|| registration.output_tail())?;
         self.run(&["requests", "approve", &id]).assert_success(&[]);
         let status = registration.wait_or_kill(TIMEOUT).await?;
@@ -185,7 +197,7 @@ pub(crate) fn share_certificates(network: &Network, organisation: &str) -> Resul
 /// Registers all nodes, makes `Notary` the notary, and starts them.
 pub(crate) async fn form_network(network: &mut Network, operator: &Operator) -> Result<()> {
     for node in network.nodes.iter().filter(|node| node.is_first) {
-        operator.register(node, &[]).await?;
+        operator.register(node).await?;
         share_certificates(network, node.organisation)?;
     }
     let notary = network.node("Notary");

@@ -31,7 +31,7 @@ fn obfuscated_password_opens_key_store() {
     assert!(!written.contains("cordacadevpass"), "{written}");
 
     let generate = ["node", "generate-node-info"];
-    base.check(&generate, 1, &["CONFIG_OBFUSCATION_PASSPHRASE"]);
+    base.check(&generate, 78, &["CONFIG_OBFUSCATION_PASSPHRASE"]);
     let output = base.spawn(&generate, &secrets).expect_exit(0);
     // The command prints the path of the nodeInfo file.
     let info = fs::read(output.trim_end()).unwrap();
@@ -113,16 +113,15 @@ fn cash_is_removed_only_explicitly() {
     let base = BaseDirectory::new("");
     let production = "devMode = false, keyStorePassword = first-secret, \
         trustStorePassword = second-secret";
-    let migrate = ["database", "execute-migration"];
+    let migrate = ["database", "migrate"];
 
     // A new production database has no cash tables. The node then stops at its development keys.
     base.configure(production);
     assert!(!base.check(&migrate, 0, &["Done"]).contains("app:cash"));
     base.check(&["node"], 78, &["[errorCode=keys,"]);
-    let sql = ["database", "create-migration-sql-for-cordapp", "cash"];
-    base.check(&sql, 0, &["app:cash"]);
 
     base.configure(&format!("{production}, builtInApps = [cash]"));
+    base.check(&["database", "migrate", "--dry-run"], 0, &["app:cash"]);
     base.check(&migrate, 0, &["app:cash"]);
     base.configure(production);
     base.check(&["node"], 78, &["set builtInApps = [cash]"]);
@@ -152,18 +151,16 @@ fn suggested_command_migrates_notary_database() {
          notary.jpa.dataSourceProperties.dataSource.url = \"jdbc:sqlite:shared.db\"\n\
          notary.jpa.database.runMigration = false",
     );
-    let command = format!(
-        "`quorate database execute-migration -b {} --mode JPA_NOTARY`",
-        base.path().display()
-    );
+    let command =
+        format!("`quorate database migrate -b {} --mode JPA_NOTARY`", base.path().display());
     base.check(&["node"], 78, &[&command]);
-    let migrate = ["database", "execute-migration", "--mode", "JPA_NOTARY"];
+    let migrate = ["database", "migrate", "--mode", "JPA_NOTARY"];
     let output = base.check(&migrate, 0, &[]);
     assert!(!output.contains("No migrations were pending"), "{output}");
 }
 
 #[test]
-fn release_lock_terminates_hung_migration() {
+fn take_over_terminates_hung_migration() {
     let server = Postgres::shared().unwrap();
     let base = BaseDirectory::on_postgres(&server, "solo");
     let hanging = thread::spawn({
@@ -173,12 +170,14 @@ fn release_lock_terminates_hung_migration() {
             "BEGIN; SELECT pg_advisory_xact_lock(1364545362, hashtext('')); SELECT pg_sleep(600)";
         move || server.psql("solo", sql)
     });
-    until("the migration is terminated", || {
-        let output = base.check(&["database", "release-lock"], 0, &[]);
-        output.contains("Terminated 1 migration(s)")
+    until("the migration holds the lock", || {
+        let sql = "SELECT 'held' FROM pg_locks JOIN pg_database ON database = pg_database.oid
+            WHERE datname = 'solo' AND classid = 1364545362 AND granted";
+        server.psql("solo", sql).unwrap().contains("held")
     });
+    base.check(&["database", "release-lock"], 2, &["quorate database migrate --take-over"]);
+    base.check(&["database", "migrate", "--take-over"], 0, &["Terminated 1 migration(s)", "Done"]);
     assert!(hanging.join().unwrap().is_err(), "its session was ended");
-    base.check(&["database", "execute-migration"], 0, &[]);
 }
 
 /// Follows the database guide: one user owns the tables, and the node connects as another.
@@ -227,10 +226,10 @@ fn node_runs_unprivileged_after_admin_migration() {
         server.port()
     ));
     wrong.check(&["node"], 78, &["password authentication failed"]);
-    let (code, output) = run(&base, &["database", "execute-migration"]);
+    let (code, output) = run(&base, &["database", "migrate"]);
     assert_ne!(code, 0, "{output}");
     assert!(output.contains("permission denied"), "{output}");
-    let (code, output) = as_administrator("execute-migration", "admin-secret");
+    let (code, output) = as_administrator("migrate", "admin-secret");
     assert_eq!(code, 0, "{output}");
     base.check(&["database", "status"], 0, &[]);
 

@@ -28,7 +28,7 @@ fn production_notary_is_initialised_once_and_resumes_on_request() {
     let expected = ["O=Ready, L=Osaka, C=JP is initialised", "notary init -b"];
     check("network bootstrap --dir DIR", 0, &expected);
     check("notary init -b DIR/Ready", 1, &["already initialised"]);
-    check("database execute-migration -b DIR/Later", 0, &[]);
+    check("database migrate -b DIR/Later", 0, &[]);
     let warning = ["is initialised", "WARNING", "quorate notary recover"];
     check("notary init -b DIR/Later", 0, &warning);
 

@@ -123,7 +123,7 @@ fn node_waits_for_its_database_until_stopped() {
 fn standby_notifies_readiness_despite_database_failure() {
     let server = Postgres::shared().unwrap();
     let base = BaseDirectory::on_postgres(&server, "full");
-    base.check(&["database", "execute-migration"], 0, &[]);
+    base.check(&["database", "migrate"], 0, &[]);
     let fill = "CREATE FUNCTION no_room() RETURNS trigger LANGUAGE plpgsql
         AS 'BEGIN RAISE disk_full; END';
         CREATE TRIGGER no_room BEFORE INSERT ON leases FOR EACH ROW EXECUTE FUNCTION no_room()";

@@ -235,7 +235,7 @@ async fn worker_halts_on_database_of_another_provider() {
     assert_signs(notary.notarise(&wire).await, &wire);
     notary.close().await;
     cluster.start(0).await;
-    cluster.wait_for_halt(0, "quorate notary migrate").await;
+    cluster.wait_for_halt(0, "quorate notary seal").await;
 }
 
 #[tokio::test]

@@ -31,7 +31,7 @@ const NODE_REQUEST_SETTING: &str = "nodeCertificateRequest";
 const NOTARY_REQUEST_SETTING: &str = "notaryCertificateRequest";
 
 const PENDING_REMEDY: &str = "Ask the network's operator to approve the request.";
-const FAILURE_REMEDY: &str = "Remove the cause, or renew with `quorate node initial-registration --renew`. If the key stores \
+const FAILURE_REMEDY: &str = "Remove the cause, or renew with `quorate keys renew --node-ca`. If the key stores \
     are read-only, renew a copy of them, and then replace the files.";
 
 #[derive(Debug, thiserror::Error)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use quorate_flow::standard::CheckNotary;
-use quorate_identity::X500Name;
+use quorate_identity::{PartyName, ResolveError, X500Name};
 use quorate_node_flow_runner::node_flows::NodeFlows;
 use quorate_node_flow_runner::system::{notary_workers, run_flow};
 use quorate_node_network::map::NetworkSnapshot;
@@ -25,6 +25,9 @@ const START_DEADLINE: Duration = Duration::from_secs(20);
 
 const MAX_CONCURRENT_CHECKS: usize = 64;
 
+/// A node, and the notary for which it is to sign.
+type Target = (Option<X500Name>, X500Name);
+
 /// The services of the active instance that the checks use.
 #[derive(Clone)]
 pub(crate) struct Pinger {
@@ -38,34 +41,42 @@ impl Pinger {
     /// those with that legal name or organisation.
     pub(crate) async fn ping(
         &self,
-        name: Option<&str>,
+        name: Option<&PartyName>,
         notaries: bool,
         clock: &Clock,
-    ) -> Vec<PingResult> {
+    ) -> Result<Vec<PingResult>, ResolveError> {
         let deadline = Instant::now() + START_DEADLINE;
         let mut checks = Vec::new();
-        for (notary, node) in self.targets(name, notaries) {
+        for (notary, node) in self.targets(name, notaries)? {
             checks.push(self.check(notary, node, deadline, clock));
         }
         let running = stream::iter(checks).buffer_unordered(MAX_CONCURRENT_CHECKS);
         let mut results: Vec<PingResult> = running.collect().await;
         results.sort_by(|left, right| left.node.cmp(&right.node));
-        results
+        Ok(results)
     }
 
-    /// Returns the selected nodes, each with the notary for which it is to sign.
-    fn targets(&self, name: Option<&str>, notaries: bool) -> Vec<(Option<X500Name>, X500Name)> {
+    /// Returns the selected nodes.
+    fn targets(
+        &self,
+        name: Option<&PartyName>,
+        notaries: bool,
+    ) -> Result<Vec<Target>, ResolveError> {
         let network = self.network.borrow();
-        let is_selected = |candidate: &X500Name| {
-            name.is_none_or(|name| match name.parse::<X500Name>() {
-                Ok(name) => name == *candidate,
-                Err(_) => candidate.organisation().eq_ignore_ascii_case(name),
-            })
+        let notary_names = network.notaries().iter().map(|notary| &notary.identity.name);
+        let known = network.parties().map(|party| &party.name).chain(notary_names);
+        let names = match name.map(|name| name.resolve(known)) {
+            None => None,
+            Some(Ok(name)) => Some(vec![name]),
+            // A notary's workers share an organisation, and checking several nodes does no harm.
+            Some(Err(ResolveError::Ambiguous { candidates, .. })) => Some(candidates),
+            Some(Err(unknown)) => return Err(unknown),
         };
+        let is_selected = |name: &X500Name| names.as_ref().is_none_or(|it| it.contains(name));
         if notaries {
             let workers = notary_workers(&network).into_iter();
             let workers = workers.filter(|(notary, node)| is_selected(notary) || is_selected(node));
-            return workers.map(|(notary, node)| (Some(notary), node)).collect();
+            return Ok(workers.map(|(notary, node)| (Some(notary), node)).collect());
         }
         let peers = network.nodes().filter_map(|node| {
             let legal_name = node.parties().next()?.name;
@@ -73,7 +84,7 @@ impl Pinger {
             let is_named = node.parties().any(|party| is_selected(&party.name));
             (is_named && !is_own).then_some((None, legal_name))
         });
-        peers.collect()
+        Ok(peers.collect())
     }
 
     async fn check(

@@ -1,4 +1,4 @@
-//! The steps that all recovery commands share, and `quorate database restored`.
+//! The steps that all recovery commands share, and `quorate node recover --no-fetch`.
 //!
 //! A command runs its work in [`under_quarantine`], calls [`reset_once`] first and [`finish`] last.
 //! If it is interrupted, the database stays quarantined until the command is run again. Recovery is
@@ -16,7 +16,7 @@ use std::time::Duration;
 use quorate_flow::{
     Checkpoint, Envelope, FlowOutcome, FlowStatus, PartitionSet, SessionMessage, StepCommit,
 };
-use quorate_identity::X500Name;
+use quorate_identity::{PartyName, X500Name};
 use quorate_node_config::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
 use quorate_node_flow_runner::deposits::repair::all_workers;
 use quorate_node_flow_runner::dispatch::is_notarisation;
@@ -57,7 +57,7 @@ const ENDED_MESSAGE: &str = "the node's database was restored to an earlier poin
 const RESTORED_MESSAGE: &str = "the node was restored from a backup and does not know whether it \
      has already responded to this session";
 
-/// The health warning after `quorate database restored`.
+/// The health warning after `quorate node recover --no-fetch`.
 const NOT_FETCHED: &str = "the vault lacks all transactions since the backup, until `quorate node \
      recover --take-over --fetch-only` has run";
 
@@ -65,6 +65,9 @@ const NOT_FETCHED: &str = "the vault lacks all transactions since the backup, un
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoveryError {
+    /// An organisation name in the options does not identify one member.
+    #[error(transparent)]
+    UnresolvedName(#[from] quorate_identity::ResolveError),
     /// An instance of the node, or another recovery command, holds the lease.
     #[error(
         "{holder} is the active instance of this node, or was until recently; stop it and \
@@ -108,7 +111,7 @@ pub enum RecoveryError {
     /// The network map service has not listed the node under its new key.
     #[error(
         "cannot publish the node info with the new identity key; see the log, and try again. If \
-         the node was revoked again, first run `quorate node initial-registration --replace-keys`"
+         the node was revoked again, first run `quorate keys replace`"
     )]
     NotListed,
     /// A recovery cannot keep its temporary files.
@@ -135,7 +138,7 @@ pub enum RecoveryError {
 pub async fn mark_restored(options: NodeOptions) -> Result<u64, RecoveryError> {
     let node = open_unless_notary(options).await?.connect().await?;
     node.close().await;
-    let reason = "`quorate database restored` has not finished";
+    let reason = "`quorate node recover --no-fetch` has not finished";
     let marked = under_quarantine(&node, reason, async |writer| {
         let ended = reset_once(&node, &writer).await?;
         let mut findings = Findings::load(&node.prepared.store).await?;
@@ -378,6 +381,17 @@ async fn keep_lease(store: &Store, fence: &Fence, interval: Duration) -> ! {
 /// Returns the legal names of all other nodes in the network map.
 pub fn other_members(node: &OfflineNode) -> Vec<X500Name> {
     members_besides(&node.prepared)
+}
+
+/// Replaces organisation names with legal names. Former members count too, so that a member that has
+/// left is not confused with another one of the same organisation.
+pub fn resolve_members(
+    node: &PreparedNode,
+    names: &[PartyName],
+) -> Result<Vec<PartyName>, RecoveryError> {
+    let mut known = members_besides(node);
+    known.extend(Departures::current(node).names);
+    names.iter().map(|name| Ok(name.resolve(&known)?.into())).collect()
 }
 
 /// Returns the members that are revoked, blocked or dropped, and therefore cannot be asked.

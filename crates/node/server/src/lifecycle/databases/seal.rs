@@ -1,4 +1,4 @@
-//! Keeps a database notary stopped after `quorate notary migrate` has sealed its spent states.
+//! Keeps a database notary stopped after `quorate notary seal` has sealed its spent states.
 //!
 //! The seal is in the database, so restoring an earlier copy removes it, and a notary recovery
 //! would then let the old notary sign beside the cluster. Every process that sees the seal

@@ -17,7 +17,7 @@ use crate::lifecycle::databases::quarantine::Database;
 use crate::lifecycle::prepared::PreparedNode;
 use crate::lifecycle::rpc_tls;
 
-const RENEW: &str = "Run `quorate node renew-certificates` on one instance. Without the network \
+const RENEW: &str = "Run `quorate keys renew` on one instance. Without the network \
     services, also distribute the new node info.";
 const REQUEST_FROM_CA: &str = "Request new certificates for the same keys from the network's CA. With \
     the network services, the node asks for them by itself, and the network's operator must approve that.";

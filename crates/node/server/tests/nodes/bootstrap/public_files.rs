@@ -37,9 +37,9 @@ fn node_infos_alone_form_a_network() {
     let file = node_info_file(&name("Notary"));
     let submit = |to: &NetworkDir| fs::copy(member.path("Notary").join(&file), to.path(&file));
     submit(&operator).unwrap();
-    operator.options.notaries = [(name("Absent"), true)].into();
+    operator.options.notaries = [(name("Absent").into(), true)].into();
     operator.assert_rejected(&["cannot make O=Absent"]);
-    operator.options.notaries = [(name("Notary"), true)].into();
+    operator.options.notaries = [("notary".parse().unwrap(), true)].into();
     assert!(operator.run().unwrap().parameters.notaries[0].validating);
     assert!(operator.path("public/additional-node-infos").join(&file).exists());
     operator.options.notaries.clear();

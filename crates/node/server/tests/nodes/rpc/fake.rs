@@ -493,6 +493,10 @@ impl Operations<Caller> for FakeNode {
         Ok(vec![flow("test.Hold"), flow("test.HoldAll")])
     }
 
+    async fn startable_flows(&self, caller: &Caller) -> RpcResult<Vec<RegisteredFlow>> {
+        self.registered_flows(caller).await
+    }
+
     async fn vault_query(&self, _: &Caller, query: VaultQuery) -> RpcResult<VaultPage> {
         // The page size sets the size of the state, in units of 12 KiB.
         let data = vec![7; 12_288 * query.page.size as usize];

@@ -36,7 +36,7 @@ async fn restored_orderer_needs_no_join() {
     fs::write(broken.join("blockfile_000001"), "").unwrap();
     for (arguments, code, good) in [
         (&["backup", "--ledger", from, "--to", copy][..], 1, "channel books: blocks 0 to"),
-        (&["verify", "--ledger", from][..], 2, "channel books: intact"),
+        (&["verify", "--ledger", from][..], 3, "channel books: intact"),
     ] {
         let outcome = command(&network.orderers[lost], arguments);
         assert_eq!(outcome.code, code);

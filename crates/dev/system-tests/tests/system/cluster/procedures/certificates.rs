@@ -177,8 +177,8 @@ async fn early_certificate_swap_is_reported() {
         SANS: [localhost, 127.0.0.1]
 ";
     fs::write(operator.file("crypto.yaml"), crypto).unwrap();
-    let extend = ["crypto", "extend", "--config", "crypto.yaml"];
-    let arguments = [&extend[..], &["--input", "crypto"]].concat();
+    let extend = ["keys", "generate", "fabric", "--extend", "--config", "crypto.yaml"];
+    let arguments = [&extend[..], &["--output", "crypto"]].concat();
     let outcome = operator.run(&arguments).await;
     outcome.assert_success(&["orderer0.orderer.test"]);
     network.run(0).await;

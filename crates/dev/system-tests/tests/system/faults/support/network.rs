@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use quorate_devtools::local_network::{
-    Engine, LocalNetwork, LocalNode, NetworkSpec, NodeSpec, Role, client_options,
+    Engine, LocalNetwork, LocalNode, NetworkSpec, NodeSpec, Program, Role, client_options,
 };
 use quorate_rpc::Client;
 use quorate_testkit::proxy::Proxy;
@@ -64,6 +64,15 @@ impl DerefMut for Network {
 impl Network {
     /// Creates the configurations, keys and databases. Starts no node.
     pub(crate) fn new(engine: Engine, nodes: &[NodeSpec]) -> Result<Self> {
+        Self::with_program(crate::quorate, engine, nodes)
+    }
+
+    /// Like [`Self::new`], with another program for the bootstrapper and the nodes.
+    pub(crate) fn with_program(
+        program: Program,
+        engine: Engine,
+        nodes: &[NodeSpec],
+    ) -> Result<Self> {
         let mut directory = TestDir::new()?;
         // Keep the directory until `finish`, because these tests fail by returning an error instead
         // of panicking.
@@ -76,7 +85,7 @@ impl Network {
             node.extra_config += "\ndatabase.writers = 2\n";
         }
         let local = LocalNetwork::prepare(&NetworkSpec {
-            program: crate::quorate,
+            program,
             directory: Some(directory.path().to_owned()),
             keep: false,
             engine,

@@ -1,4 +1,4 @@
-//! `quorate notary migrate`: seals a database notary and exports it for a notary cluster.
+//! `quorate notary seal`: seals a database notary and exports it for a notary cluster.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

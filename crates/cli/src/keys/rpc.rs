@@ -1,8 +1,7 @@
-//! `quorate node generate-rpc-ssl-settings`: generates a self-signed certificate for the RPC server
+//! `quorate keys generate rpc`: generates a self-signed certificate for the RPC server
 //! and a trust file for its clients.
 
 use std::path::Path;
-use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -27,7 +26,7 @@ pub(super) struct Arguments {
     key_store_password_file: std::path::PathBuf,
 }
 
-pub(super) fn run(arguments: &Arguments, base_directory: &Path) -> Result<ExitCode> {
+pub(super) fn run(arguments: &Arguments, base_directory: &Path) -> Result<()> {
     let password = password_file::read_new(&arguments.key_store_password_file)?;
     let key_store = base_directory.join(KEY_STORE);
     let trust = base_directory.join(TRUST_FILE);
@@ -57,5 +56,5 @@ pub(super) fn run(arguments: &Arguments, base_directory: &Path) -> Result<ExitCo
     println!("        keyStorePassword = \"…\"");
     println!("    }}");
     println!("}}");
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
