@@ -69,15 +69,24 @@ class Client(Operations):
             FlowFailedError: The flow failed or was killed.
             TimedOutError: `timeout` seconds have passed. The flow continues. During an outage,
                 the error may be late by the duration of one call.
-            OutcomeUnknownError: The node no longer has the flow.
+            OutcomeUnknownError: The node no longer has the flow, or its client id now belongs to
+                another flow.
         """
         deadline = time.monotonic() + timeout
 
         def poll() -> FlowStatus:
             wait = math.ceil(min(max(deadline - time.monotonic(), 0) * 1000, POLL_MILLIS))
-            if client_id := handle.get("clientId"):
-                return self.reattach_flow_with_client_id(client_id, wait_millis=wait)
-            return self.flow_status(handle["flowId"], wait_millis=wait)
+            client_id = handle.get("clientId")
+            if not client_id:
+                return self.flow_status(handle["flowId"], wait_millis=wait)
+            current = self.reattach_flow_with_client_id(client_id, wait_millis=wait)
+            # A client id can be used again after a restore or its removal.
+            if current["flowId"] != handle["flowId"]:
+                raise OutcomeUnknownError(
+                    f"flow {handle['flowId']} is gone: "
+                    f"its client id now belongs to flow {current['flowId']}"
+                )
+            return current
 
         try:
             while not is_finished(status := retry(poll, deadline)):

@@ -1,4 +1,4 @@
-"""Long polls that resume from their cursors. Keep them in step with TypeScript's `feeds.ts`."""
+"""Long polls that resume from their cursors. Keep them in step with the other two clients."""
 
 import math
 import time

@@ -1,4 +1,4 @@
-"""Sends calls, retries them and fails over. Keep it in step with TypeScript's `transport.ts`."""
+"""Sends calls, retries them and fails over. Keep it in step with the other two clients."""
 
 import random
 import ssl

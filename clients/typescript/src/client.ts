@@ -28,17 +28,24 @@ export class Client extends Operations {
    * @throws {FlowFailedError} The flow failed or was killed.
    * @throws {TimedOutError} The timeout has passed. The flow continues. During an outage, the error
    *   may be late by the duration of one call.
-   * @throws {OutcomeUnknownError} The node no longer has the flow.
+   * @throws {OutcomeUnknownError} The node no longer has the flow, or its client id now belongs to
+   *   another flow.
    */
   async flowResult<T = unknown>(handle: FlowHandle, timeoutMillis = Infinity): Promise<T> {
     const { flowId, clientId } = handle;
     const deadline = performance.now() + timeoutMillis;
-    const poll = () => {
+    const poll = async () => {
       const remaining = Math.max(deadline - performance.now(), 0);
       const waitMillis = Math.ceil(Math.min(remaining, POLL_MILLIS));
-      return clientId
-        ? this.reattachFlowWithClientId({ clientId, waitMillis })
-        : this.flowStatus({ flowId, waitMillis });
+      if (!clientId) return this.flowStatus({ flowId, waitMillis });
+      const current = await this.reattachFlowWithClientId({ clientId, waitMillis });
+      // A client id can be used again after a restore or its removal.
+      if (current.flowId !== flowId) {
+        throw new OutcomeUnknownError(
+          `flow ${flowId} is gone: its client id now belongs to flow ${current.flowId}`,
+        );
+      }
+      return current;
     };
     let status: FlowStatus;
     try {

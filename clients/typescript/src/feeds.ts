@@ -1,4 +1,4 @@
-// Long polls that resume from their cursors. Keep them in step with Python's `_feeds.py`.
+// Long polls that resume from their cursors. Keep them in step with the other two clients.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";

@@ -1,4 +1,4 @@
-// Sends calls, retries them and fails over. Keep it in step with Python's `_transport.py`.
+// Sends calls, retries them and fails over. Keep it in step with the other two clients.
 
 import { readFileSync } from "node:fs";
 import * as http from "node:http";

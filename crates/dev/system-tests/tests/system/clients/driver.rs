@@ -1,5 +1,6 @@
 //! Installs a client package, and calls it through a program in `tests/clients`.
 
+use std::env;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -18,12 +19,18 @@ use crate::npm;
 
 const TOOL_TIMEOUT: Duration = Duration::from_secs(900);
 const CALL_TIMEOUT: Duration = Duration::from_secs(90);
+const OPENSSL_ERRORS: [&str; 2] = ["signed certificate", "Hostname"];
 
 /// Runs a program with arguments that are separated by spaces, and returns its output.
 pub(super) async fn run(dir: &Path, program: impl AsRef<Path>, arguments: &str) -> String {
     let mut command = Command::new(program.as_ref());
     command.args(arguments.split(' ')).current_dir(dir);
     npm::run_with_timeout(TOOL_TIMEOUT, command).await
+}
+
+/// Returns the directory of a client package.
+pub(super) fn package(language: &str) -> PathBuf {
+    npm::scripts("../clients").join(language)
 }
 
 /// Returns the `bin` directory of a virtual environment with the pinned Python packages.
@@ -48,7 +55,11 @@ pub(super) async fn python_tools() -> Result<PathBuf> {
 pub(super) struct Project {
     dir: TempDir,
     interpreter: PathBuf,
+    /// The interpreter's arguments before the name of the program.
+    flags: Vec<String>,
     extension: &'static str,
+    /// How the language's TLS library describes an untrusted certificate, and a wrong host name.
+    pub(super) tls_errors: [&'static str; 2],
 }
 
 impl Project {
@@ -58,7 +69,13 @@ impl Project {
         let install = "-m pip install --no-deps --no-build-isolation --target . ./source";
         run(dir.path(), &interpreter, install).await;
         run(dir.path(), &interpreter, "-m mypy --strict quorate_client driver.py example.py").await;
-        Ok(Self { dir, interpreter, extension: "py" })
+        Ok(Self {
+            dir,
+            interpreter,
+            flags: Vec::new(),
+            extension: "py",
+            tls_errors: OPENSSL_ERRORS,
+        })
     }
 
     pub(super) async fn typescript() -> Result<Self> {
@@ -74,7 +91,34 @@ impl Project {
         fs::rename(source.join("package"), modules.join("quorate-client"))?;
         let compile = "--strict --skipLibCheck --module nodenext --lib es2025 --types node driver.mts example.mts";
         run(dir.path(), modules.join(".bin/tsc"), compile).await;
-        Ok(Self { dir, interpreter: "node".into(), extension: "mjs" })
+        let interpreter = "node".into();
+        Ok(Self {
+            dir,
+            interpreter,
+            flags: Vec::new(),
+            extension: "mjs",
+            tls_errors: OPENSSL_ERRORS,
+        })
+    }
+
+    pub(super) async fn java() -> Result<Self> {
+        let (dir, _) = Self::copy_sources("java", "java")?;
+        // The script takes the licence from the checkout, so the copy cannot run.
+        run(dir.path(), package("java").join("build"), ".").await;
+        let gson = env::var("GSON_JAR").unwrap_or_else(|_| "/usr/share/java/gson.jar".to_owned());
+        let class_path = format!("quorate-client-{}.jar:{gson}", env!("CARGO_PKG_VERSION"));
+        let compile =
+            format!("-Xlint:all -Werror -cp {class_path} -d classes driver.java example.java");
+        run(dir.path(), "javac", &compile).await;
+        let flags = vec![
+            format!("--class-path=classes:{class_path}"),
+            // This setting must not make the JDK repeat a call that is not idempotent.
+            "-Djdk.httpclient.enableAllMethodRetry=true".to_owned(),
+            // This setting must not make the client accept a certificate for another host.
+            "-Djdk.internal.httpclient.disableHostnameVerification=true".to_owned(),
+        ];
+        let tls_errors = ["valid certification path", "No name matching"];
+        Ok(Self { dir, interpreter: "java".into(), flags, extension: "java", tls_errors })
     }
 
     /// Returns a directory with the driver and the README's example, and the package's copy in it.
@@ -82,7 +126,7 @@ impl Project {
         let dir = TempDir::new()?;
         let suite = npm::scripts("clients");
         let source = dir.path().join("source");
-        directory::copy(&suite.join("../../clients").join(language), &source)?;
+        directory::copy(&package(language), &source)?;
         // A developer may have built the package in place.
         let _ = fs::remove_dir_all(source.join("node_modules"));
         let driver = format!("driver.{extension}");
@@ -103,13 +147,23 @@ impl Project {
             .replace("\"me\"", &format!("{RPC_USER:?}"))
             .replace("\"secret\"", &format!("{RPC_USER:?}"));
         fs::write(path, text)?;
-        Ok(run(self.dir.path(), &self.interpreter, &file).await)
+        Ok(npm::run_with_timeout(TOOL_TIMEOUT, self.command(&file)).await)
+    }
+
+    fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(&self.interpreter);
+        command.args(&self.flags).arg(program).current_dir(self.dir.path());
+        command
     }
 
     /// Starts a driver whose client has these options, with defaults for the user and the timeout.
     pub(super) async fn connect(&self, overrides: &Value) -> Result<Driver> {
-        let mut child = tokio::process::Command::new(&self.interpreter)
-            .arg(self.dir.path().join("driver").with_extension(self.extension))
+        // Java would compile a source file again at every start.
+        let program = match self.extension {
+            "java" => "quorate.client.Driver".to_owned(),
+            extension => format!("driver.{extension}"),
+        };
+        let mut child = tokio::process::Command::from(self.command(&program))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)

@@ -1,9 +1,11 @@
-//! The Python and TypeScript packages in `clients/`, and Schemathesis, against real nodes. Both
-//! packages run the same scenarios.
+//! The Java, Python and TypeScript packages in `clients/`, and Schemathesis, against real nodes.
+//! All packages run the same scenarios.
 
 mod driver;
+mod java;
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -15,12 +17,38 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
 
-use self::driver::{Project, ensure_error, python_tools, run};
+use self::driver::{Project, ensure_error, package, python_tools, run};
 use crate::faults::support::consistency::{check_ledgers, wait_until_idle};
 use crate::faults::support::ensure_contains;
 use crate::faults::support::network::{Network, with_peers};
 use crate::faults::support::payments::Payer;
 use crate::npm;
+
+#[test]
+fn packages_have_the_version_of_the_release() -> Result<()> {
+    let release = env!("CARGO_PKG_VERSION");
+    let read = |language, file| fs::read_to_string(package(language).join(file));
+    // PEP 440 spells 1.0.0-rc.1 as 1.0.0rc1.
+    let python = format!("\nversion = \"{}\"\n", release.replace("-rc.", "rc"));
+    ensure_contains(&read("python", "pyproject.toml")?, &[&python])?;
+
+    let manifest: Value = serde_json::from_str(&read("typescript", "package.json")?)?;
+    let lock: Value = serde_json::from_str(&read("typescript", "package-lock.json")?)?;
+    for entry in [&manifest, &lock, &lock["packages"][""]] {
+        assert_eq!(entry["version"], release);
+    }
+    ensure_contains(&read("typescript", "README.md")?, &[&format!("client-{release}.tgz")])?;
+
+    let maven = format!("quorate-client</artifactId>\n  <version>{release}</version>");
+    ensure_contains(&read("java", "pom.xml")?, &[&maven])?;
+    ensure_contains(&read("java", "README.md")?, &[&format!("quorate-client:{release}`")])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs a JDK and Gson"]
+async fn java_client() -> Result<()> {
+    run_scenarios(&Project::java().await?).await
+}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: installs Python packages"]
@@ -66,6 +94,7 @@ async fn run_scenarios(project: &Project) -> Result<()> {
         ensure_contains(&output, &["90.25 GBP"])?;
     }
     values_and_errors_arrive_unchanged(project, network.node("PartyB")).await?;
+    reused_client_id_makes_the_outcome_unknown(project, network.node("PartyB")).await?;
     flow_feed_reports_ends_across_a_restart(project, &mut network).await?;
     restore_stops_retries_and_feeds(project, network.node("PartyB")).await?;
     tls_and_passwords_are_checked(project, network.node("PartyB")).await?;
@@ -212,6 +241,19 @@ async fn values_and_errors_arrive_unchanged(project: &Project, node: &LocalNode)
     Ok(())
 }
 
+async fn reused_client_id_makes_the_outcome_unknown(
+    project: &Project,
+    node: &LocalNode,
+) -> Result<()> {
+    let mut client = project.connect(&options(node)).await?;
+    let handle = client.call("startFlow", issue("reused", "1")).await?;
+    let wait = json!({ "handle": handle, "millis": 90_000 });
+    client.call("flowResult", wait.clone()).await?;
+    assert_eq!(client.call("removeClientId", json!({ "clientId": "reused" })).await?, true);
+    client.call("runFlow", issue("reused", "2")).await?;
+    ensure_error(client.call("flowResult", wait).await, "OutcomeUnknownError", "now belongs to")
+}
+
 async fn flow_feed_reports_ends_across_a_restart(
     project: &Project,
     network: &mut Network,
@@ -242,7 +284,7 @@ async fn restore_stops_retries_and_feeds(project: &Project, node: &mut LocalNode
     client.send("runFlow", issue("lost", "1")).await?;
     until("the node crashes", async || has_crashed(node, offset)).await;
     node.kill()?;
-    node.run_database(&["restored"])?;
+    node.run(&["recover", "--no-fetch"])?;
     node.start().await?;
     ensure_error(client.reply().await, "OutcomeUnknownError", "restored")?;
     ensure_error(client.get("next").await, "RejectedError", "STALE_CURSOR")?;
@@ -252,18 +294,23 @@ async fn restore_stops_retries_and_feeds(project: &Project, node: &mut LocalNode
     Ok(())
 }
 
-async fn tls_and_passwords_are_checked(project: &Project, node: &mut LocalNode) -> Result<()> {
+/// Restarts a node with TLS and further settings, and returns the certificate to trust.
+async fn enable_tls(node: &mut LocalNode, settings: &str) -> Result<PathBuf> {
     node.kill()?;
     let password = node.directory.join("password");
     fs::write(&password, "key store password")?;
     let password = format!("--key-store-password-file={}", password.display());
-    node.run(&["generate-rpc-ssl-settings", "--host=127.0.0.1", &password])?;
+    node.run_keys(&["generate", "rpc", "--host=127.0.0.1", &password])?;
     let tls = r#"rpcSettings.useSsl = true
         rpcSettings.ssl.keyStorePath = "certificates/rpcsslkeystore.json"
         rpcSettings.ssl.keyStorePassword = "key store password""#;
-    node.configure(&format!("{}{tls}", node.configuration))?;
+    node.configure(&format!("{}{tls}\n{settings}", node.configuration))?;
     node.start().await?;
-    let trusted = node.directory.join("certificates/export/rpcssltrust.pem");
+    Ok(node.directory.join("certificates/export/rpcssltrust.pem"))
+}
+
+async fn tls_and_passwords_are_checked(project: &Project, node: &mut LocalNode) -> Result<()> {
+    let trusted = enable_tls(node, "").await?;
     let hello = async |host: &str, mut options: Value| {
         options["addresses"] = json!([format!("https://{host}:{}", node.ports.web)]);
         project.connect(&options).await?.get("hello").await
@@ -272,11 +319,12 @@ async fn tls_and_passwords_are_checked(project: &Project, node: &mut LocalNode) 
     assert_eq!(accepted["legalName"], node.name.to_string());
     let denied = hello("127.0.0.1", json!({ "caFile": trusted, "password": "wrong" })).await;
     ensure_error(denied, "RejectedError", "UNAUTHENTICATED")?;
+    let [untrusted_reason, misnamed_reason] = project.tls_errors;
     let untrusted = hello("127.0.0.1", json!({ "callTimeoutMillis": 3000 })).await;
-    ensure_error(untrusted, "TimedOutError", "signed certificate")?;
+    ensure_error(untrusted, "TimedOutError", untrusted_reason)?;
     let misnamed =
         hello("localhost", json!({ "caFile": trusted, "callTimeoutMillis": 3000 })).await;
-    ensure_error(misnamed, "TimedOutError", "Hostname")
+    ensure_error(misnamed, "TimedOutError", misnamed_reason)
 }
 
 /// A scripted server, which also checks the bearer token and returns the largest integer.
@@ -285,7 +333,7 @@ async fn proxy_error_counts_as_a_lost_response(project: &Project) -> Result<()> 
     let address = url(listener.local_addr()?.port()) + "/node/";
     let options = json!({ "addresses": [address], "password": null, "token": "abc" });
     let mut client = project.connect(&options).await?;
-    let hello = json!({ "incarnation": u64::MAX });
+    let hello = json!({ "apiVersion": 1, "incarnation": u64::MAX });
     let valid = (200, &*hello.to_string());
     let error_page = (502, "Bad Gateway");
     client.send("hello", json!({})).await?;
