@@ -31,10 +31,12 @@ mod npm;
 mod orderer;
 mod orderer_harness;
 mod production;
+mod releases;
 mod sdk;
 mod soak;
 mod watchdog;
 
+use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
@@ -69,7 +71,12 @@ fn keep_no_history() -> String {
 /// Returns a command that runs a subcommand of [`binary`], without the environment variables
 /// that configure Quorate or Fabric's tools.
 fn quorate(subcommand: &str) -> Command {
-    let mut command = Command::new(binary());
+    quorate_at(binary(), subcommand)
+}
+
+/// Like [`quorate`], for another build.
+fn quorate_at(program: impl AsRef<OsStr>, subcommand: &str) -> Command {
+    let mut command = Command::new(program);
     command.arg(subcommand);
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();

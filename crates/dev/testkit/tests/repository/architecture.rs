@@ -204,15 +204,22 @@ fn simulated_crates_do_not_read_the_real_clock() {
     }
 }
 
+fn assert_applies(patch: &std::path::Path) {
+    let mut git = std::process::Command::new("git");
+    let output = git.current_dir(workspace_root()).args(["apply", "--check"]).arg(patch).output();
+    let output = output.expect("git is installed");
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "update {}: {error}", patch.display());
+}
+
 #[test]
 fn planted_bugs_apply_to_the_sources() {
     for entry in fs::read_dir(crate_dirs()["simulation"].join("bugs")).unwrap() {
-        let patch = entry.unwrap().path();
-        let mut git = std::process::Command::new("git");
-        let output =
-            git.current_dir(workspace_root()).args(["apply", "--check"]).arg(&patch).output();
-        let output = output.expect("git is installed");
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "update {}: {error}", patch.display());
+        assert_applies(&entry.unwrap().path());
     }
+}
+
+#[test]
+fn next_release_applies_to_the_sources() {
+    assert_applies(&workspace_root().join("tests/upgrade/next-release.patch"));
 }
