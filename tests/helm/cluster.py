@@ -3,7 +3,7 @@
 etcd, the API server and the controllers are real. This module replaces the scheduler, the kubelet,
 kube-proxy and DNS. It runs each container as a process with the pod's user, network namespace,
 variables, mounts and probes, on a read-only root with this machine's programs. It pulls no image,
-starts no sidecar, never restarts a container, and never updates a mounted Secret or ConfigMap.
+starts no sidecar, never restarts a container, and updates a mounted Secret only if it was empty.
 """
 
 import base64
@@ -39,6 +39,8 @@ HTTP = urllib.request.build_opener(
 pods = {}
 # The name prefixes of the pods that must not start yet, as if they could not be scheduled.
 unschedulable = set()
+# The directories that an image adds to the root, by the image's name and the path in it.
+images = {}
 # The exceptions of background threads, such as a failed container or liveness probe.
 failures = []
 pod_numbers = itertools.count(2)
@@ -99,7 +101,7 @@ def create(kind, name, files):
 
 
 def read(kind, name):
-    data = api(f"{CORE}/{kind}/{name}")["data" if kind == "secrets" else "binaryData"]
+    data = api(f"{CORE}/{kind}/{name}").get("data" if kind == "secrets" else "binaryData", {})
     return {key: base64.b64decode(value) for key, value in data.items()}
 
 
@@ -143,6 +145,16 @@ def port_forward(pod, port):
     return f"127.0.0.1:{listener.getsockname()[1]}"
 
 
+def project(path, files, mode):
+    """As with the kubelet, the files are symbolic links into a hidden directory."""
+    (path / "..data").mkdir(exist_ok=True)
+    for name, data in files.items():
+        (path / "..data" / name).write_bytes(data)
+        (path / "..data" / name).chmod(mode)
+    for name in files:
+        (path / name).symlink_to(f"..data/{name}")
+
+
 class Pod:
     def __init__(self, pod):
         self.metadata, self.spec = pod["metadata"], pod["spec"]
@@ -153,6 +165,7 @@ class Pod:
         self.deleted = threading.Event()
         self.container = None
         self.volumes = {}
+        self.empty_secrets = {}
 
     def field(self, source):
         path = source["fieldRef"]["fieldPath"]
@@ -170,6 +183,14 @@ class Pod:
         if source := volume.get("secret"):
             files = read("secrets", source["secretName"])
             files = {item["path"]: files[item["key"]] for item in source.get("items", [])} or files
+            if not files:
+                self.empty_secrets[path] = source
+        elif source := volume.get("projected"):
+            token, config_map = source["sources"]
+            files = read("configmaps", config_map["configMap"]["name"])
+            account = f"{CORE}/serviceaccounts/{self.spec['serviceAccountName']}"
+            issued = api(f"{account}/token", {"spec": {}})["status"]["token"]
+            files[token["serviceAccountToken"]["path"]] = issued.encode()
         elif source := volume.get("configMap"):
             try:
                 files = read("configmaps", source["name"])
@@ -180,12 +201,13 @@ class Pod:
             files = {item["path"]: self.field(item).encode() for item in source["items"]}
         else:
             return
-        # As with the kubelet, the files are symbolic links into a hidden directory.
-        (path / "..data").mkdir()
-        for name, data in files.items():
-            (path / "..data" / name).write_bytes(data)
-            (path / "..data" / name).chmod(source["defaultMode"])
-            (path / name).symlink_to(f"..data/{name}")
+        project(path, files, source["defaultMode"])
+
+    def update_empty_secrets(self):
+        for path, source in list(self.empty_secrets.items()):
+            if files := read("secrets", source["secretName"]):
+                project(path, files, source["defaultMode"])
+                del self.empty_secrets[path]
 
     def create_container(self, container):
         """Creates the root directory and the variables of `container`, and makes it current."""
@@ -193,6 +215,7 @@ class Pod:
         mounts = [(Path(path), path, True) for path in "/usr /bin /lib /lib64 /etc /dev".split()]
         mounts = [mount for mount in mounts if mount[0].exists()]
         mounts += [(Path("/proc"), "/proc", False), (WORK / "bin", "/usr/local/bin", True)]
+        mounts += [(source, path, True) for path, source in images.get(container["image"], {}).items()]
         for mount in container.get("volumeMounts", []):
             source = self.volumes[mount["name"]] / mount.get("subPath", "")
             mounts.append((source, mount["mountPath"], mount.get("readOnly")))
@@ -240,7 +263,9 @@ class Pod:
     def report(self, phase, ready=False):
         now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         condition = {"type": "Ready", "status": str(ready), "lastTransitionTime": now}
-        status = {"phase": phase, "podIP": self.ip, "conditions": [condition]}
+        # The patch replaces the list, in which an eviction is recorded too.
+        others = [it for it in api(self.path)["status"].get("conditions", []) if it["type"] != "Ready"]
+        status = {"phase": phase, "podIP": self.ip, "conditions": [condition, *others]}
         api(f"{self.path}/status", {"status": status}, "PATCH")
 
     def run_container(self, container):
@@ -250,6 +275,7 @@ class Pod:
         process = spawn(self.name, self.enter(command), env=self.env)
         started = ready = False
         while not self.deleted.wait(1) and process.poll() is None:
+            self.update_empty_secrets()
             if started:
                 assert self.probe("livenessProbe"), f"{self.name} failed its liveness probe"
                 if self.probe("readinessProbe") != ready:
@@ -278,9 +304,15 @@ class Pod:
                     continue
                 status = self.run_container(container)
                 if self.deleted.is_set():
+                    # A Job replaces a pod only after it has failed.
+                    if self.spec["restartPolicy"] == "Never":
+                        with contextlib.suppress(OSError):
+                            self.report("Failed")
                     return
                 if status != 0 and self.spec["restartPolicy"] == "Always":
                     raise AssertionError(f"{self.name} exited with status {status}")
+                if status != 0:
+                    break
             self.report("Failed" if status else "Succeeded")
         except Exception as error:
             failures.append(error)
@@ -301,7 +333,7 @@ def reconcile():
             name, ip = service["metadata"]["name"], service["spec"]["clusterIP"]
             if name not in services and ip != "None":
                 services.add(name)
-                run(f"echo {ip} {name} >>hosts")
+                run(f"echo {ip} {name} {name}.default.svc >>hosts")
                 for port in service["spec"]["ports"]:
                     listener = socket.create_server((ip, port["port"]))
                     background(serve_port, listener, partial(endpoints, name, port["name"]))
@@ -347,12 +379,13 @@ def start():
         f"""kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address {HOST}
             --cert-dir . --service-cluster-ip-range 10.96.0.0/12 --token-auth-file tokens.csv
             --service-account-key-file accounts.key --service-account-issuer https://localhost
-            --service-account-signing-key-file accounts.key""",
+            --service-account-signing-key-file accounts.key --authorization-mode RBAC""",
     ]
     servers = [spawn(command.split()[0], command.split()) for command in commands]
     restricted = {"pod-security.kubernetes.io/enforce": "restricted"}
     until(lambda: api(CORE, {"metadata": {"labels": restricted}}, "PATCH"))
     until(lambda: api(f"{CORE}/services/kubernetes"))
+    create("configmaps", "kube-root-ca.crt", {"ca.crt": (WORK / "apiserver.crt").read_bytes()})
     api("/api/v1/nodes", {"metadata": {"name": "host"}})
     api(f"{CORE}/serviceaccounts", {"metadata": {"name": "default"}})
     command = """kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --secure-port 0

@@ -1,7 +1,10 @@
 """Renders, installs, upgrades and drains each variant of the Helm chart. Run scripts/test-helm."""
 
+import base64
 import json
+import os
 import re
+import shlex
 import subprocess
 import tempfile
 import unittest
@@ -48,6 +51,11 @@ CUSTOM = {
     "prometheusRule": {"enabled": True, "bookUrl": "https://example.com/book/"},
 }
 INGRESS = {"ingress": {"enabled": True, "host": "example.com", "className": "a", "tlsSecret": "b"}}
+APPS = {"apps": {"images": ["vendor/app:1"]}}
+REGISTRATION = {
+    "network": {"url": "https://services"},
+    "registration": {"enabled": True, "networkRoot": "-----BEGIN CERTIFICATE-----"},
+}
 servers = []
 
 
@@ -91,9 +99,10 @@ def start_cluster():
         api("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
 
     (WORK / "password").write_text(PASSWORD)
-    for release in [*MODES, "restored", "custom"]:
+    for release in [*MODES, "restored", "custom", "apps"]:
         write_config(f"network/{release}_node.conf", identity(release))
-    hosts = ",".join(f"DNS:{name}" for name in ["services", *(f"{mode}-rpc" for mode in MODES)])
+    names = ["services", "doorman", *(f"{release}-rpc" for release in [*MODES, "apps"])]
+    hosts = ",".join(f"DNS:{name}" for name in names)
     run(f"""
         new="openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
         $new -subj /CN=ca -keyout ca.key -out ca.crt
@@ -236,6 +245,32 @@ def helm_test(release, *workloads):
         for pod in members(workload):
             run(f"echo {pod.ip} {workload} >>hosts")
     return run(f"helm test {release} --timeout 2m")
+
+
+def install_network_services(release):
+    write_config(f"{release}/network.conf", 'address = "127.0.0.1:10000"')
+    root = f"--dir {release}-root --password-file password"
+    run(f"""
+        quorate network root create {root} --name "CN=Root CA, O=Operator, L=Oslo, C=NO"
+        quorate network signers request -b {release} --name "O=Operator, L=Oslo, C=NO" --out {release}
+        quorate network root sign {root} {release}/doorman.csr {release}/network-map.csr
+        quorate network signers import -b {release} {release}/doorman.pem {release}/network-map.pem
+    """)
+    values = keys_and_database(release, release) | {"component": "network-services"}
+    helm(release, values | {"config": "pollingInterval = 1s"}, "--wait")
+
+
+def log(pod):
+    return (cluster.LOGS / f"{pod.name}.log").read_text()
+
+
+def await_registration(release, earlier):
+    """Returns a pod of the registration Job that is not among the `earlier` ones."""
+    return until(lambda: [it for it in members(f"{release}-registration") if it not in earlier])[0]
+
+
+def await_phase(pod, phase):
+    until(lambda: api(pod.path)["status"]["phase"] == phase)
 
 
 class Chart(unittest.TestCase):
@@ -401,23 +436,14 @@ class Chart(unittest.TestCase):
         until(lambda: helm_test("notary", *workloads))
 
     def test_network_services(self):
-        write_config("services/network.conf", 'address = "127.0.0.1:10000"')
-        run("""
-            quorate network root create --dir root --password-file password \
-                --name "CN=Root CA, O=Operator, L=Oslo, C=NO"
-            quorate network signers request -b services --name "O=Operator, L=Oslo, C=NO" --out .
-            quorate network root sign --dir root --password-file password doorman.csr network-map.csr
-            quorate network signers import -b services doorman.pem network-map.pem
-        """)
-        values = keys_and_database("services", "services") | {"component": "network-services"}
-        helm("services", values | {"config": "pollingInterval = 1s"}, "--wait")
+        install_network_services("services")
         self.check_targets("services-network", ["services-network"] * 2, "network")
 
         url = "https://services:10000"
         services = f'networkServices {{ doormanURL = "{url}", networkMapURL = "{url}" }}'
         trust = "networkServices.caCertificatesPath"
         write_config("member/node.conf", f'{identity("member")}{services}, {trust} = ../ca.crt')
-        register = "quorate node -b member initial-registration -t root/network-root.pem"
+        register = "quorate node -b member register -t services-root/network-root.pem"
         run(f"{register} --no-wait || [ $? = 3 ]")
         operator = members("services-network")[0]
         operator.exec(f"quorate network requests approve '{legal_name('member')}'")
@@ -435,6 +461,128 @@ class Chart(unittest.TestCase):
             text = (DEPLOY / f"prometheus/rules/{rules}.yaml").read_text()
             for name in re.findall(r"quorate_\w+", text):
                 self.assertTrue(f"# TYPE {name} " in metrics, f"{workload} lacks {name}")
+
+    def test_registration(self):
+        install_network_services("doorman")
+        operator = members("doorman-network")[0]
+        operator.exec("quorate network parameters set")
+        # There is no such directory, so the node's Secret is empty.
+        values = node_values("joiner", "hot-hot", "joiner") | {
+            "network": {"url": "https://doorman:10000"},
+            "registration": {
+                "enabled": True,
+                "networkRoot": (WORK / "doorman-root/network-root.pem").read_text(),
+            },
+            "config": "networkServices.caCertificatesPath = /database/ca.crt",
+        }
+        helm("joiner", values)
+        seen = []
+
+        def next_pod():
+            seen.append(await_registration("joiner", seen))
+            return seen[-1]
+
+        def request(pod):
+            """Returns the key's fingerprint and the request's ID."""
+            return until(lambda: re.search(r"(?s)key of .* is (\w+)\..*equest (\w{16,})", log(pod))).groups()
+
+        # An eviction and a reinstallation both resume the first request.
+        first = request(next_pod())
+        evict(seen[-1])
+        self.assertEqual(request(next_pod()), first)
+        run("helm uninstall joiner")
+        until(seen[-1].deleted.is_set)
+        helm("joiner", values)
+        self.assertEqual(request(next_pod()), first)
+        self.assertEqual(operator.exec("quorate network requests list").count("O=joiner"), 1)
+        until(lambda: "Waiting for the registration" in log(pods["joiner-node-1"]))
+
+        # The keys also survive a failure between the approval and the update of the Secret.
+        bindings = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings"
+        api(f"{bindings}/joiner-registration", method="DELETE")
+        operator.exec(f"quorate network requests approve {first[1]}")
+        await_phase(seen[-1], "Failed")
+        self.assertIn("403 Forbidden", log(seen[-1]))
+        volume = "volumes/joiner-registration/certificates"
+        keys = files(f"{volume}/[!.]*")
+        helm("joiner", {})
+        until(lambda: cluster.read("secrets", "joiner") == keys)
+        until(lambda: not (WORK / volume).exists())
+        await_healthy("joiner-node", 2)
+        until(lambda: "\nquorate_network_map_listed 1" in next(scrape("joiner-node"))[2])
+
+        # A copy of the pod's files is enough for a renewal elsewhere.
+        pods["joiner-node-1"].exec("tar -chf copy.tar node.conf certificates/*")
+        variables = dict.fromkeys(["DB_USER", "DB_PASSWORD", "OPERATIONS_TOKEN"], TOKEN)
+        variables |= {"KEY_STORE_PASSWORD": PASSWORD, "TRUST_STORE_PASSWORD": TRUST_PASSWORD}
+        run("mkdir copy && tar -C copy -xf volumes/data-joiner-node-1/copy.tar")
+        run("sed -i 's|= /database/|= ../|' copy/node.conf && quorate keys renew -b copy", env=os.environ | variables)
+
+        for verb, name, allowed in [
+            ("patch", "joiner", True),
+            ("delete", "joiner", False),
+            ("get", "passwords", False),
+            ("create", "", False),
+            ("list", "", False),
+        ]:
+            access = {"namespace": "default", "resource": "secrets", "verb": verb, "name": name}
+            user = "system:serviceaccount:default:joiner-registration"
+            review = {"spec": {"user": user, "resourceAttributes": access}}
+            status = api("/apis/authorization.k8s.io/v1/subjectaccessreviews", review)["status"]
+            self.assertEqual(status["allowed"], allowed, access)
+
+        # A later Job keeps the keys, and does not replace lost ones with a second identity.
+        seen.extend(members("joiner-registration"))
+        cluster.unschedulable.add("joiner-node")
+        helm("joiner", {"image": {"tag": "next"}})
+        await_phase(next_pod(), "Succeeded")
+        self.assertEqual(cluster.read("secrets", "joiner"), keys)
+        api(f"{CORE}/secrets/joiner", {"data": None}, "PATCH")
+        helm("joiner", {"image": {"tag": "last"}})
+        await_phase(next_pod(), "Failed")
+        self.assertIn("restore it from your backup", log(seen[-1]))
+        self.assertFalse((WORK / volume).exists())
+
+        logs = "".join(log(pod) for pod in seen)
+        self.assertNotIn(PASSWORD, logs)
+        for content in [keys["nodekeystore.json"], keys["sslkeystore.json"]]:
+            self.assertNotIn(base64.b64encode(content)[:64].decode(), logs)
+            self.assertNotIn(max(content.decode().split('"'), key=len), logs)
+
+    def test_apps(self):
+        # Every build must load the packages of earlier releases, so this one needs no compiler.
+        archive = min(DEPLOY.parent.glob("fixtures/releases/*/package.tar.gz"))
+        run(f"mkdir corpus && tar -C corpus -xf {shlex.quote(str(archive))}")
+        [package] = WORK.glob("corpus/**/*.qapp")
+        [signer] = json.loads(run(["quorate", "app", "inspect", "--json", package]))["signers"]
+        values = node_values("apps", "hot-hot", "network/apps")
+        values["config"] += f"""
+            builtInApps = []
+            cordapps {{ replaceBuiltIn = [cash], signers.cash = ["{signer}"] }}
+        """
+        helm("apps", values, "--wait")
+
+        def installed(pod):
+            login = "--tls-trust ca.crt --tls-server-name apps-rpc -u test --password-file password"
+            listing = json.loads(run(f"quorate app list --json -a {pod.ip}:10003 {login}"))
+            self.assertEqual(listing["rejected"], [])
+            return "cash" in [app["name"] for app in listing["apps"] if app["package"]]
+
+        def check_instances():
+            await_healthy("apps-node", 2)
+            for pod in members("apps-node"):
+                until(lambda: installed(pod))
+                self.assertEqual(pod.exec("ls cordapps"), "cash.qapp\n")
+
+        self.assertFalse(until(lambda: [installed(pods["apps-node-1"])])[0])
+        # The node's database user cannot create the package's tables, so the migration must.
+        (WORK / "packages").mkdir()
+        (WORK / "packages/cash.qapp").write_bytes(package.read_bytes())
+        cluster.images["vendor/app:1"] = {"/apps": WORK / "packages"}
+        self.check_upgrade("apps", {"apps": {"images": ["vendor/app:1"]}}, "apps-node")
+        check_instances()
+        restart(pods["apps-node-1"])
+        check_instances()
 
     def test_invalid_values_are_refused(self):
         values = node_values("invalid", "hot-warm", "network/hot-warm")
@@ -589,6 +737,29 @@ class Render(unittest.TestCase):
             names = {pod["spec"]["serviceAccountName"] for pod in pod_templates(objects)}
             self.assertEqual(names, {"account"})
 
+    def test_registration_separates_the_passwords_from_the_api_token(self):
+        objects = render("hot-warm", CUSTOM | REGISTRATION)
+        specs = {role(pod["metadata"]["labels"]): pod["spec"] for pod in pod_templates(objects)}
+        spec = specs.pop("registration")
+        self.assertNotRegex(json.dumps(specs), "custom-registration|serviceAccountToken")
+        self.assertEqual(spec["serviceAccountName"], "custom-registration")
+        self.assertIn(("ServiceAccount", "custom-registration"), objects)
+        self.assertFalse(spec["automountServiceAccountToken"])
+        self.assertNotIn("/api", json.dumps([it["volumeMounts"] for it in spec["initContainers"]]))
+        self.assertNotIn("secretKeyRef", json.dumps(spec["containers"]))
+        secrets = re.findall(r'"secretKeyRef": {"[^}]*"name": "(\w+)"', json.dumps(spec, sort_keys=True))
+        self.assertEqual(set(secrets), {"passwords"})
+
+    def test_apps_reach_nodes_workers_and_the_migration(self):
+        for variant, expected in [("hot-warm", ["node", "migration"]), ("notary", ["worker"])]:
+            found = [
+                role(pod["metadata"]["labels"])
+                for pod in pod_templates(render(variant, APPS))
+                if "/node/cordapps" in json.dumps(pod["spec"]["containers"])
+                and "vendor/app:1" in json.dumps(pod["spec"]["initContainers"])
+            ]
+            self.assertCountEqual(found, expected)
+
     def test_node_ports(self):
         for variant in VARIANTS:
             ports = [
@@ -657,7 +828,7 @@ class Render(unittest.TestCase):
                 local("promtool", "check", "rules", "/dev/stdin", input=json.dumps(spec))
                 for name, group in zip(names, spec["groups"], strict=True):
                     text = (DEPLOY / f"prometheus/rules/{name}.yaml").read_text()
-                    text = text.replace("https://book.example", "https://example.com/book")
+                    text = text.replace("runbook_url: ", "runbook_url: https://example.com/book/")
                     [source] = yaml.safe_load(text)["groups"]
                     for rule in source["rules"]:
                         jobs = "default/custom-(node|worker-[0-9]+|orderer|network)"
@@ -684,6 +855,10 @@ class Render(unittest.TestCase):
     def test_contradictory_values_are_refused(self):
         for variant, values, reason in [
             ("notary", INGRESS, "needs component: node"),
+            ("notary", REGISTRATION, "needs component: node"),
+            ("hot-warm", {"registration": REGISTRATION["registration"]}, "and network.url"),
+            ("hot-warm", REGISTRATION | {"registration": {"enabled": True}}, "set registration"),
+            ("services", APPS, "apps needs component"),
             ("hot-warm", {"ingress": {"enabled": True}}, "set ingress.host"),
             ("hot-warm", {"service": {"nodePort": 30100}}, "needs service.type"),
             ("hot-warm", {"prometheusRule": {"enabled": True}}, "needs serviceMonitor"),

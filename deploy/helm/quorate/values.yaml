@@ -13,7 +13,7 @@ nameOverride: ""
 commonLabels: {}
 
 image:
-  # Required. Your copy of the image from deploy/images/node.Dockerfile.
+  # The node image. Required in a checkout; a released chart names the published image.
   repository: ""
   # The default is the chart's appVersion.
   tag: ""
@@ -61,6 +61,19 @@ keys:
   secret: ""
   # A Secret with key-store-password and, for a node, trust-store-password.
   passwordSecret: ""
+
+# A Job that registers a new node with the doorman at network.url. It stores the keys in keys.secret,
+# which must exist and be empty. The node's pods wait for them.
+registration:
+  enabled: false
+  # Required. The network's root certificate, in PEM format.
+  networkRoot: ""
+
+# The packages for cordapps/ of every node instance, notary worker and migration. List their signers
+# in `config`.
+apps:
+  # Images with .qapp files in /apps. Each needs `sh` and `cp`.
+  images: []
 
 tls:
   # Required for a node and the network services. A Secret with tls.crt and tls.key, for RPC and the
@@ -154,13 +167,14 @@ serviceMonitor:
 prometheusRule:
   enabled: false
   labels: {}
-  # The URL of your copy of the documentation. Without it, the alerts have no runbook_url.
+  # The URL of the documentation, which a released chart sets. Without it, the alerts have no
+  # runbook_url.
   bookUrl: ""
 
 # How long a new pod must be ready before an update replaces the next one.
 minReadySeconds: 10
 
-# These apply to every container that runs Quorate, including the migration's.
+# These apply to every container that runs Quorate, including those of the Jobs.
 env: []
 volumes: []
 volumeMounts: []
@@ -168,13 +182,14 @@ resources:
   requests: { cpu: 500m, memory: 512Mi }
   limits: { memory: 2Gi }
 
-# Sidecars for the servers' pods and the migration's. They start before Quorate and stop after it.
+# Sidecars for the pods of the servers and the Jobs. They start before Quorate and stop after it.
 # They can mount `logs` and the entries of `volumes`.
 extraContainers: []
 
-# These apply to every pod, including the proxies, the migration and the test.
+# These apply to every pod, including the proxies, the Jobs and the test.
 serviceAccount:
   # With migration.useHelmHooks, this also creates NAME-migration for the Job.
+  # The registration always has its own account, with the same annotations.
   create: false
   # The default is the release name with `create`, and otherwise the namespace's default account.
   name: ""

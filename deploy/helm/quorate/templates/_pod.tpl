@@ -3,7 +3,7 @@ The parts of a pod. Each template takes a *role*, which is a dictionary that des
 identical pods:
 
   root       the root context
-  name       node, proxy, worker, orderer, network, migration or test
+  name       node, proxy, worker, orderer, network, migration, registration or test
   replicas   the number of pods
   args       the arguments of `quorate`
   config     the text of the configuration file
@@ -60,11 +60,14 @@ imagePullPolicy: {{ $image.pullPolicy }}
 
 {{/*
 The name of a role's ServiceAccount, or nothing for the namespace's default. A hook runs before Helm
-creates the release's ServiceAccount, so the migration then has its own.
+creates the release's ServiceAccount, so the migration then has its own. So has the registration,
+because no other pod may use its permissions.
 */}}
 {{- define "quorate.serviceAccountName" -}}
 {{- $values := .root.Values }}
-{{- if $values.serviceAccount.create }}
+{{- if eq (default "" .name) "registration" }}
+{{- include "quorate.name" . }}
+{{- else if $values.serviceAccount.create }}
 {{- default (include "quorate.fullname" .root) $values.serviceAccount.name }}
 {{- if and (eq (default "" .name) "migration") $values.migration.useHelmHooks }}-migration{{ end }}
 {{- else }}
@@ -154,6 +157,38 @@ securityContext:
   capabilities: { drop: [ALL] }
 {{- end }}
 
+{{/* The settings of a container that runs only a short script. */}}
+{{- define "quorate.toolContainer" -}}
+{{ include "quorate.containerSecurity" . }}
+resources:
+  requests: { cpu: 10m, memory: 16Mi }
+  limits: { cpu: 200m, memory: 64Mi }
+terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}
+
+{{/* Returns a non-empty text if the pods of a role need the packages in `apps`. */}}
+{{- define "quorate.hasApps" -}}
+{{- $values := .root.Values }}
+{{- if $values.apps.images }}
+{{- if eq $values.component "network-services" }}
+{{- fail "apps needs component: node or notary-cluster" }}
+{{- end }}
+{{- if has .name (list "node" "worker" "migration") }}true{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* The init containers that copy the packages from their images into the volume `apps`. */}}
+{{- define "quorate.appContainers" -}}
+{{- range $index, $image := .root.Values.apps.images }}
+    - name: apps-{{ $index }}
+      image: {{ quote $image }}
+      command: [sh, -ec, "cp -f /apps/*.qapp /cordapps/"]
+      {{- include "quorate.toolContainer" $ | nindent 6 }}
+      volumeMounts:
+        - { name: apps, mountPath: /cordapps }
+{{- end }}
+{{- end }}
+
 {{- define "quorate.portsAndProbes" -}}
 ports:
   - { name: operations, containerPort: 10006 }
@@ -192,7 +227,12 @@ terminationMessagePolicy: FallbackToLogsOnError
 env:
   - name: POD_NAME
     valueFrom: { fieldRef: { fieldPath: metadata.name } }
-  {{- if .config }}
+  {{- if eq .name "registration" }}
+  {{- /* The configuration file refers to these, but a registration does not use them. */}}
+  {{- range list "OPERATIONS_TOKEN" "DB_USER" "DB_PASSWORD" }}
+  - { name: {{ . }}, value: this-is-not-used-by-the-registration }
+  {{- end }}
+  {{- else if .config }}
   - name: OPERATIONS_TOKEN
     valueFrom: { secretKeyRef: { name: {{ required "set operations.secret" $values.operations.secret | quote }}, key: token } }
   {{- end }}
@@ -202,10 +242,12 @@ env:
   {{- $database = default $database $values.migration.databaseSecret }}
   {{- end }}
   {{- $passwords := required "set keys.passwordSecret" $values.keys.passwordSecret }}
+  {{- if ne .name "registration" }}
   - name: DB_USER
     valueFrom: { secretKeyRef: { name: {{ quote $database }}, key: username } }
   - name: DB_PASSWORD
     valueFrom: { secretKeyRef: { name: {{ quote $database }}, key: password } }
+  {{- end }}
   - name: KEY_STORE_PASSWORD
     valueFrom: { secretKeyRef: { name: {{ quote $passwords }}, key: key-store-password } }
   {{- if eq $values.component "node" }}
@@ -223,6 +265,9 @@ volumeMounts:
   - { name: data, mountPath: /node }
   {{- if .logs }}
   - { name: logs, mountPath: /node/logs }
+  {{- end }}
+  {{- if include "quorate.hasApps" . }}
+  - { name: apps, mountPath: /node/cordapps }
   {{- end }}
   - { name: tmp, mountPath: /tmp }
   {{- if .config }}
@@ -248,12 +293,29 @@ volumeMounts:
   {{- end }}
 {{- end }}
 
-{{/* The template of a pod that runs Quorate. */}}
+{{/* The volumes of every pod that has a `quorate.container`. */}}
+{{- define "quorate.commonVolumes" -}}
+{{- $values := .root.Values }}
+    - { name: tmp, emptyDir: {} }
+    {{- with $values.database.caSecret }}
+    - name: database
+      secret: { secretName: {{ quote . }}, items: [{ key: ca.crt, path: ca.crt }] }
+    {{- end }}
+    {{- if and $values.extraContainers (not .logs) }}
+    {{- /* A sidecar that mounts this volume must be valid in every pod. */}}
+    - { name: logs, emptyDir: {} }
+    {{- end }}
+    {{- range $values.volumes }}
+    - {{ toJson . }}
+    {{- end }}
+{{- end }}
+
+{{/* The template of a pod that runs a server or a migration. */}}
 {{- define "quorate.pod" -}}
 {{- $values := .root.Values }}
 {{- $isNotary := eq $values.component "notary-cluster" }}
+{{- $hasApps := include "quorate.hasApps" . }}
 {{- include "quorate.podHeader" . }}
-    - { name: tmp, emptyDir: {} }
     {{- if .storage }}
     - name: stopped
       configMap: { name: {{ include "quorate.fullname" .root }}-stopped, optional: true }
@@ -279,22 +341,18 @@ volumeMounts:
     - { name: tls, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
     {{- end }}
     {{- end }}
-    {{- with $values.database.caSecret }}
-    - name: database
-      secret: { secretName: {{ quote . }}, items: [{ key: ca.crt, path: ca.crt }] }
-    {{- end }}
     {{- if and $values.network.configMap (has .name (list "node" "worker")) }}
     - { name: network, configMap: { name: {{ quote $values.network.configMap }} } }
     {{- end }}
-    {{- if and $values.extraContainers (not .logs) }}
-    {{- /* A sidecar that mounts this volume must be valid in every pod. */}}
-    - { name: logs, emptyDir: {} }
+    {{- if $hasApps }}
+    - { name: apps, emptyDir: {} }
     {{- end }}
-    {{- range $values.volumes }}
-    - {{ toJson . }}
-    {{- end }}
-  {{- if or .storage $values.extraContainers }}
+    {{- include "quorate.commonVolumes" . }}
+  {{- if or .storage $values.extraContainers $hasApps }}
   initContainers: {{- include "quorate.sidecars" $values.extraContainers }}
+  {{- end }}
+  {{- if $hasApps }}
+  {{- include "quorate.appContainers" . }}
   {{- end }}
   {{- if .storage }}
     - name: prepare
@@ -308,6 +366,10 @@ volumeMounts:
           {{- end }}
           {{- if eq .name "worker" }}
           ln -sf /generated/certificates /generated/ordering .
+          {{- end }}
+          {{- if $values.registration.enabled }}
+          [ -e certificates/nodekeystore.json ] || echo "Waiting for the registration Job."
+          until [ -e certificates/nodekeystore.json ]; do sleep 1; done
           {{- end }}
           # Lets the operator run the commands that need a stopped server in this container.
           while [ -e "/stopped/$POD_NAME" ]; do sleep 1; done

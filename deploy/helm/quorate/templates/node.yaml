@@ -22,7 +22,7 @@ routes the traffic.
   "monitor" "node") }}
 
 {{- include "quorate.migration" (dict "root" . "name" "migration"
-  "args" (list "database" "execute-migration")
+  "args" (list "database" "migrate")
   "config" $config) }}
 
 {{- if $hasProxy }}

@@ -24,7 +24,7 @@ spec:
     {{- /* Otherwise every release would also raise the alerts of all other releases. */}}
     {{- $_ := set . "expr" (printf "(%s) and on (job) up{job=~%q}" (trim .expr) $jobs) }}
     {{- if $book }}
-    {{- $_ = set .annotations "runbook_url" (replace "https://book.example" $book .annotations.runbook_url) }}
+    {{- $_ = set .annotations "runbook_url" (printf "%s/%s" $book .annotations.runbook_url) }}
     {{- else }}
     {{- $_ = unset .annotations "runbook_url" }}
     {{- end }}

@@ -14,11 +14,7 @@ kind: Pod
   containers:
     - name: test
       {{- include "quorate.image" $role | nindent 6 }}
-      {{- include "quorate.containerSecurity" $role | nindent 6 }}
-      resources:
-        requests: { cpu: 10m, memory: 16Mi }
-        limits: { cpu: 200m, memory: 64Mi }
-      terminationMessagePolicy: FallbackToLogsOnError
+      {{- include "quorate.toolContainer" $role | nindent 6 }}
       command:
         - bash
         - -ec
