@@ -1,4 +1,4 @@
-# Writes a CycloneDX SBOM for scripts/release. Each input line is `DEPTH|NAME vVERSION|LICENCE|`,
+# Writes a CycloneDX SBOM for scripts/notices. Each input line is `DEPTH|NAME vVERSION|LICENCE|`,
 # from `cargo tree`. $vendored has the table of the web console's JavaScript libraries, if
 # $program contains them.
 

@@ -52,4 +52,6 @@ jobs:
         with:
           persist-credentials: false
       - uses: docker://rhysd/actionlint:1.7.12
-      - run: shellcheck --severity=warning $(grep -l '^#!.*bash' scripts/*) .ci/run tests/etcd/build deploy/debian/p*
+      - run: |
+          grep -ls '^#!.*bash' scripts/* | xargs shellcheck --severity=warning .ci/run tests/etcd/build \
+            deploy/debian/p* deploy/helm/quorate/scripts/* clients/java/build

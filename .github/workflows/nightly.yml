@@ -46,6 +46,67 @@ jobs:
             target/nextest/*/junit.xml
             fuzz/artifacts
 
+  # Not in a shard, because it compiles the workspace a second time.
+  upgrade:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: rust:1.100-bookworm
+      options: --init
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: ./scripts/test-upgrade
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: test-logs-upgrade-${{ github.run_attempt }}
+          path: target/test-logs
+
+  # Not in a shard, because the Dockerfile makes an optimised build.
+  dockerfile:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: rust:1.100-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
+      - uses: mamba-org/setup-micromamba@v2
+      - run: ./scripts/prepare full
+      - run: cargo build --locked --package quorate-cli --package quorate-devtools --bin quorate --bin quorate-dev
+      - run: ./scripts/test-packages --compile
+
+  postgres:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: rust:1.100-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
+      - uses: mamba-org/setup-micromamba@v2
+      - run: ./scripts/test-postgres
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: test-logs-postgres-${{ github.run_attempt }}
+          path: target/test-logs
+
   # Not part of CI: a new advisory would fail pull requests that have nothing to do with it.
   advisories:
     runs-on: ubuntu-24.04

@@ -4,7 +4,7 @@
 #
 # In an unpacked release archive (see docs/how-to/install.md):
 #
-#   docker build -f deploy/images/node.Dockerfile -t quorate .
+#   docker build -f deploy/images/Dockerfile --build-arg PROGRAM_FROM=archive --target node -t quorate .
 #   cd deploy/compose
 #   export DB_PASSWORD=…
 #   ../../bin/quorate network bootstrap --dir network

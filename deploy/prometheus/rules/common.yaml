@@ -10,7 +10,7 @@ groups:
           severity: warning
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }} of {{ $labels.job }}."
-          runbook_url: https://book.example/reference/alerts.html#quorateprocessdown
+          runbook_url: reference/alerts.html#quorateprocessdown
 
       - alert: QuorateCertificateExpiresSoon
         expr: quorate_certificate_expiration_timestamp - time() < 30 * 86400 >= 7 * 86400
@@ -19,7 +19,7 @@ groups:
           severity: warning
         annotations:
           summary: "The {{ $labels.role }} certificate of {{ $labels.instance }} expires within 30 days."
-          runbook_url: https://book.example/reference/alerts.html#quoratecertificateexpiressoon
+          runbook_url: reference/alerts.html#quoratecertificateexpiressoon
 
       - alert: QuorateCertificateExpiryImminent
         expr: quorate_certificate_expiration_timestamp - time() < 7 * 86400
@@ -28,4 +28,4 @@ groups:
           severity: critical
         annotations:
           summary: "The {{ $labels.role }} certificate of {{ $labels.instance }} expires within 7 days or has expired."
-          runbook_url: https://book.example/reference/alerts.html#quoratecertificateexpiryimminent
+          runbook_url: reference/alerts.html#quoratecertificateexpiryimminent

@@ -10,7 +10,7 @@ groups:
           severity: critical
         annotations:
           summary: "No process of {{ $labels.job }} can forward connections."
-          runbook_url: https://book.example/reference/alerts.html#quoratefirewallunavailable
+          runbook_url: reference/alerts.html#quoratefirewallunavailable
 
       - alert: QuorateFirewallNotReady
         expr: quorate_ready{quorate="firewall"} == 0
@@ -19,7 +19,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} cannot forward connections."
-          runbook_url: https://book.example/reference/alerts.html#quoratefirewallnotready
+          runbook_url: reference/alerts.html#quoratefirewallnotready
 
       - alert: QuorateFirewallRefusingConnections
         expr: rate(quorate_firewall_refused_total[5m]) > 1
@@ -28,4 +28,4 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} refuses many connections."
-          runbook_url: https://book.example/reference/alerts.html#quoratefirewallrefusingconnections
+          runbook_url: reference/alerts.html#quoratefirewallrefusingconnections

@@ -9,7 +9,7 @@ groups:
           severity: critical
         annotations:
           summary: "The certificate of {{ $labels.job }} is revoked."
-          runbook_url: https://book.example/reference/alerts.html#quoratenoderevoked
+          runbook_url: reference/alerts.html#quoratenoderevoked
 
       - alert: QuorateNodeCrlExpiresSoon
         expr: (quorate_crl_expiration_timestamp > 0) - time() < 3 * 86400
@@ -18,7 +18,7 @@ groups:
           severity: warning
         annotations:
           summary: "A CRL of {{ $labels.instance }} of {{ $labels.job }} expires within 3 days or has expired."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodecrlexpiressoon
+          runbook_url: reference/alerts.html#quoratenodecrlexpiressoon
 
       - alert: QuorateNodeMapStale
         expr: time() - quorate_network_map_last_success_timestamp > 900
@@ -27,7 +27,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} receives no valid network map."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodemapstale
+          runbook_url: reference/alerts.html#quoratenodemapstale
 
       - alert: QuorateNodeMapRefused
         expr: increase(quorate_network_map_poll_failures_total{reason="refused"}[5m]) > 0
@@ -36,7 +36,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} keeps refusing the network map."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodemaprefused
+          runbook_url: reference/alerts.html#quoratenodemaprefused
 
       - alert: QuorateNodeNotListed
         expr: max by (job) (quorate_network_map_listed) == 0
@@ -45,7 +45,7 @@ groups:
           severity: warning
         annotations:
           summary: "The network map does not list {{ $labels.job }}."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodenotlisted
+          runbook_url: reference/alerts.html#quoratenodenotlisted
 
       - alert: QuorateNodeParametersOutdated
         expr: max by (job) (quorate_network_parameters_outdated) == 1
@@ -54,4 +54,4 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.job }} has not accepted the current network parameters."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodeparametersoutdated
+          runbook_url: reference/alerts.html#quoratenodeparametersoutdated

@@ -10,7 +10,7 @@ groups:
           severity: critical
         annotations:
           summary: "No instance of {{ $labels.job }} is ready."
-          runbook_url: https://book.example/reference/alerts.html#quoratenetworkservicesunavailable
+          runbook_url: reference/alerts.html#quoratenetworkservicesunavailable
 
       - alert: QuorateNetworkRefreshFailing
         expr: increase(quorate_network_services_refresh_failures_total[5m]) > 0
@@ -19,7 +19,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} cannot refresh the network map and the CRLs."
-          runbook_url: https://book.example/reference/alerts.html#quoratenetworkrefreshfailing
+          runbook_url: reference/alerts.html#quoratenetworkrefreshfailing
 
       - alert: QuorateNetworkMapExpiresSoon
         expr: max by (job) (quorate_network_services_map_expiration_timestamp > 0) - time() < 12 * 3600
@@ -28,7 +28,7 @@ groups:
           severity: critical
         annotations:
           summary: "The network map of {{ $labels.job }} expires within 12 hours or has expired."
-          runbook_url: https://book.example/reference/alerts.html#quoratenetworkmapexpiressoon
+          runbook_url: reference/alerts.html#quoratenetworkmapexpiressoon
 
       - alert: QuorateNetworkCrlExpiresSoon
         expr: max by (job) (quorate_network_services_crl_expiration_timestamp > 0) - time() < 4 * 86400
@@ -37,7 +37,7 @@ groups:
           severity: warning
         annotations:
           summary: "A CRL of {{ $labels.job }} expires within 4 days or has expired."
-          runbook_url: https://book.example/reference/alerts.html#quoratenetworkcrlexpiressoon
+          runbook_url: reference/alerts.html#quoratenetworkcrlexpiressoon
 
       - alert: QuorateNetworkRequestBacklog
         expr: max by (job) (quorate_network_services_pending_requests) > 500
@@ -46,4 +46,4 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} has more than 500 pending certificate requests."
-          runbook_url: https://book.example/reference/alerts.html#quoratenetworkrequestbacklog
+          runbook_url: reference/alerts.html#quoratenetworkrequestbacklog

@@ -13,7 +13,7 @@ groups:
           severity: critical
         annotations:
           summary: "Some or all flows of {{ $labels.job }} have no instance that can serve them."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodeunavailable
+          runbook_url: reference/alerts.html#quoratenodeunavailable
 
       - alert: QuorateNodeInstanceFailed
         expr: quorate_failed == 1
@@ -22,7 +22,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} can neither serve nor take over."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodeinstancefailed
+          runbook_url: reference/alerts.html#quoratenodeinstancefailed
 
       # Unlike the count of lease terms, the generation also reveals a process that keeps
       # restarting.
@@ -32,7 +32,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} repeatedly loses its lease."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodeleaseflapping
+          runbook_url: reference/alerts.html#quoratenodeleaseflapping
 
       # `for` exceeds the range, so that a single database failover does not alert.
       - alert: QuorateNodeDatabaseRetries
@@ -42,7 +42,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} keeps retrying database commits."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodedatabaseretries
+          runbook_url: reference/alerts.html#quoratenodedatabaseretries
 
       - alert: QuorateNodeDatabaseSlow
         expr: histogram_quantile(0.99, rate(quorate_database_commit_seconds_bucket[5m])) > 1
@@ -51,7 +51,7 @@ groups:
           severity: warning
         annotations:
           summary: "Database commits of {{ $labels.instance }} of {{ $labels.job }} are slow."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodedatabaseslow
+          runbook_url: reference/alerts.html#quoratenodedatabaseslow
 
       - alert: QuorateNodeFlowsHospitalised
         expr: sum by (job) (quorate_flows{status="HOSPITALISED"}) > 0
@@ -60,7 +60,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} has flows in the flow hospital."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodeflowshospitalised
+          runbook_url: reference/alerts.html#quoratenodeflowshospitalised
 
       - alert: QuorateNodeSelfCheckFailed
         expr: quorate_self_check_failed > 0 unless ignoring (check) quorate_node_active == 0
@@ -69,7 +69,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.job }} fails the health check {{ $labels.check }}."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodeselfcheckfailed
+          runbook_url: reference/alerts.html#quoratenodeselfcheckfailed
 
       - alert: QuorateNodeFlowsStuck
         expr: sum by (job) (quorate_flows_stuck) > 0
@@ -78,7 +78,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} has flows that have waited for a long time."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodeflowsstuck
+          runbook_url: reference/alerts.html#quoratenodeflowsstuck
 
       - alert: QuorateNodeTransactionsOverdue
         expr: sum by (job) (quorate_transactions_in_flight_overdue) > 0
@@ -87,7 +87,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} has transactions whose outcome is unknown."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodetransactionsoverdue
+          runbook_url: reference/alerts.html#quoratenodetransactionsoverdue
 
       - alert: QuorateNodeDepositsFailing
         expr: quorate_deposits_failing_notaries > 0 unless quorate_node_active == 0
@@ -96,7 +96,7 @@ groups:
           severity: critical
         annotations:
           summary: "Flows on {{ $labels.instance }} of {{ $labels.job }} wait because a notary stores no deposits."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodedepositsfailing
+          runbook_url: reference/alerts.html#quoratenodedepositsfailing
 
       - alert: QuorateNodeDepositQuota
         expr: quorate_deposits_quota_percent > 50
@@ -105,7 +105,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} has used over half of its quota for deposits."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodedepositquota
+          runbook_url: reference/alerts.html#quoratenodedepositquota
 
       - alert: QuorateNodePeerStalled
         expr: quorate_p2p_outbound_first_message_age_seconds > 300
@@ -114,7 +114,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.peer }} does not acknowledge messages from {{ $labels.job }}."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodepeerstalled
+          runbook_url: reference/alerts.html#quoratenodepeerstalled
 
       # Only in hot-hot. `for` exceeds the range, so that a failover or a rolling restart does not alert.
       - alert: QuorateNodeForwardingFailing
@@ -124,7 +124,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} keeps failing to forward messages to another instance."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodeforwardingfailing
+          runbook_url: reference/alerts.html#quoratenodeforwardingfailing
 
       - alert: QuorateNodeMessageGap
         expr: increase(quorate_p2p_sequence_gaps_total[15m]) > 0
@@ -132,7 +132,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.job }} rejects messages from {{ $labels.peer }} because earlier ones are missing."
-          runbook_url: https://book.example/reference/alerts.html#quoratenodemessagegap
+          runbook_url: reference/alerts.html#quoratenodemessagegap
 
       - alert: QuorateRecoveryUnacknowledged
         expr: max by (job) (quorate_recovery_unacknowledged) == 1
@@ -141,4 +141,4 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} has an unacknowledged recovery, and its vault may lack states."
-          runbook_url: https://book.example/reference/alerts.html#quoraterecoveryunacknowledged
+          runbook_url: reference/alerts.html#quoraterecoveryunacknowledged

@@ -11,7 +11,7 @@ groups:
           severity: critical
         annotations:
           summary: "No worker of {{ $labels.notary }} signs for {{ $labels.job }}."
-          runbook_url: https://book.example/reference/alerts.html#quoratenotaryunavailable
+          runbook_url: reference/alerts.html#quoratenotaryunavailable
 
       - alert: QuorateNotaryCheckFailing
         expr: |
@@ -22,7 +22,7 @@ groups:
           severity: warning
         annotations:
           summary: "The notary worker {{ $labels.node }} does not sign for {{ $labels.job }}."
-          runbook_url: https://book.example/reference/alerts.html#quoratenotarycheckfailing
+          runbook_url: reference/alerts.html#quoratenotarycheckfailing
 
       # A standby that was active earlier reports 0 too.
       - alert: QuorateNotaryWorkerNotSigning
@@ -32,7 +32,7 @@ groups:
           severity: critical
         annotations:
           summary: "The notary worker {{ $labels.job }} does not sign."
-          runbook_url: https://book.example/reference/alerts.html#quoratenotaryworkernotsigning
+          runbook_url: reference/alerts.html#quoratenotaryworkernotsigning
 
       - alert: QuorateNotaryClockProblem
         expr: quorate_notary_clock_problem == 1
@@ -41,7 +41,7 @@ groups:
           severity: warning
         annotations:
           summary: "The notary worker {{ $labels.job }} declines transactions with time windows."
-          runbook_url: https://book.example/reference/alerts.html#quoratenotaryclockproblem
+          runbook_url: reference/alerts.html#quoratenotaryclockproblem
 
       - alert: QuorateNotaryOverloaded
         expr: increase(quorate_notary_overloads_total[5m]) > 0
@@ -50,4 +50,4 @@ groups:
           severity: warning
         annotations:
           summary: "The notary {{ $labels.job }} keeps asking clients to retry later."
-          runbook_url: https://book.example/reference/alerts.html#quoratenotaryoverloaded
+          runbook_url: reference/alerts.html#quoratenotaryoverloaded

@@ -10,7 +10,7 @@ groups:
           severity: critical
         annotations:
           summary: "Prometheus cannot scrape any orderer of {{ $labels.job }}."
-          runbook_url: https://book.example/reference/alerts.html#quorateorderersdown
+          runbook_url: reference/alerts.html#quorateorderersdown
 
       # The count is 0 without a leader. Unlike `is_leader`, it also covers a leader that is not
       # scraped.
@@ -21,7 +21,7 @@ groups:
           severity: critical
         annotations:
           summary: "Channel {{ $labels.channel }} of {{ $labels.job }} has no leader."
-          runbook_url: https://book.example/reference/alerts.html#quorateorderernoleader
+          runbook_url: reference/alerts.html#quorateorderernoleader
 
       - alert: QuorateOrdererConsenterInactive
         expr: |
@@ -32,7 +32,7 @@ groups:
           severity: warning
         annotations:
           summary: "A consenter of channel {{ $labels.channel }} of {{ $labels.job }} is inactive."
-          runbook_url: https://book.example/reference/alerts.html#quorateordererconsenterinactive
+          runbook_url: reference/alerts.html#quorateordererconsenterinactive
 
       - alert: QuorateOrdererChannelFailed
         expr: participation_status == 3
@@ -41,7 +41,7 @@ groups:
           severity: critical
         annotations:
           summary: "Channel {{ $labels.channel }} has failed on {{ $labels.instance }}."
-          runbook_url: https://book.example/reference/alerts.html#quorateordererchannelfailed
+          runbook_url: reference/alerts.html#quorateordererchannelfailed
 
       # One election can count twice: the loss of the old leader, and the new leader.
       - alert: QuorateOrdererLeaderFlapping
@@ -51,7 +51,7 @@ groups:
           severity: warning
         annotations:
           summary: "The leader of channel {{ $labels.channel }} of {{ $labels.job }} keeps changing."
-          runbook_url: https://book.example/reference/alerts.html#quorateordererleaderflapping
+          runbook_url: reference/alerts.html#quorateordererleaderflapping
 
       - alert: QuorateOrdererDiskSlow
         expr: |
@@ -63,7 +63,7 @@ groups:
           severity: warning
         annotations:
           summary: "WAL writes of {{ $labels.instance }} are slow."
-          runbook_url: https://book.example/reference/alerts.html#quorateordererdiskslow
+          runbook_url: reference/alerts.html#quorateordererdiskslow
 
       # Current heights always differ in a busy channel, because scrapes are not simultaneous.
       - alert: QuorateOrdererBehind
@@ -76,7 +76,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is over five minutes behind in channel {{ $labels.channel }}."
-          runbook_url: https://book.example/reference/alerts.html#quorateordererbehind
+          runbook_url: reference/alerts.html#quorateordererbehind
 
       - alert: QuorateOrdererReplicationStalled
         expr: quorate_replication_seconds_left == -1
@@ -85,4 +85,4 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot catch up with channel {{ $labels.channel }}."
-          runbook_url: https://book.example/reference/alerts.html#quorateordererreplicationstalled
+          runbook_url: reference/alerts.html#quorateordererreplicationstalled

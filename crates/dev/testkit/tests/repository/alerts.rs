@@ -32,7 +32,7 @@ fn every_alert_has_a_runbook_and_a_test() {
         for rule in text.split("- alert: ").skip(1) {
             let name = rule.lines().next().unwrap();
             let anchor = name.to_lowercase();
-            let link = format!("runbook_url: https://book.example/{RUNBOOKS}.html#{anchor}\n");
+            let link = format!("runbook_url: {RUNBOOKS}.html#{anchor}\n");
             assert_contains(rule, &link);
             let expected = format!("labels: '{{alertname=\"{name}\"");
             assert!(tests.contains(&expected), "{name} fires in no test");
