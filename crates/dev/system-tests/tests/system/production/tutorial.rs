@@ -1,4 +1,4 @@
-//! Runs the production network tutorial. `tutorial.sh` has the assertions between its steps.
+//! Runs the production network tutorials. `tutorial.sh` has the assertions between their steps.
 
 use std::fs;
 use std::path::Path;
@@ -23,7 +23,7 @@ fn separate_users_form_and_operate_a_network() {
         .args(["--foreground", "--signal=KILL", TIMEOUT_SECONDS, "unshare"])
         .args(["--net", "--pid", "--mount-proc", "--kill-child", "bash"])
         .arg(package.join("tests/system/production/tutorial.sh"))
-        .arg(package.join("../../../docs/tutorials/production-network.md"))
+        .arg(package.join("../../../docs/tutorials"))
         .arg(crate::binary())
         .arg(dir.path())
         .env_clear()
