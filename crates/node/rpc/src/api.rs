@@ -48,9 +48,9 @@ pub use self::ledger::{
     TransactionStatus, TransactionSummary,
 };
 pub use self::overview::{
-    ActivitySample, DatabaseOverview, InstanceOverview, MAX_ACTIVITY_SECONDS, NodeActivity,
-    NodeHealth, NodeOverview, NodeWarning, NotaryConflict, NotaryCounters, NotaryKind,
-    NotaryOverview, NotaryStatus, NotaryWorker, PeerOverview, Reachability,
+    ActivitySample, DatabaseOverview, InstanceOverview, MAX_ACTIVITY_SECONDS, MIN_ACTIVITY_SECONDS,
+    NodeActivity, NodeHealth, NodeOverview, NodeWarning, NotaryConflict, NotaryCounters,
+    NotaryKind, NotaryOverview, NotaryStatus, NotaryWorker, PeerOverview, Reachability,
 };
 
 /// The maximum length of a client id (the idempotency key of a flow start), in bytes.

@@ -748,6 +748,7 @@ methods! {
     NodeActivity {
         call: fn node_activity(
             /// The length of the range, from 60 to 604,800. Defaults to 600.
+            #[schemars(range(min = api::MIN_ACTIVITY_SECONDS, max = api::MAX_ACTIVITY_SECONDS))]
             seconds: Option<u32>,
         ) -> api::NodeActivity,
         name: "nodeActivity",

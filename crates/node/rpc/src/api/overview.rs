@@ -220,6 +220,9 @@ pub struct NotaryConflict {
 /// The longest range of `nodeActivity`, in seconds. Older samples are deleted.
 pub const MAX_ACTIVITY_SECONDS: u32 = 7 * 86_400;
 
+/// The shortest range of [`NodeActivity`], in seconds.
+pub const MIN_ACTIVITY_SECONDS: u32 = 60;
+
 /// The recent work of all instances of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]

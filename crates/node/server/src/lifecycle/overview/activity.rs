@@ -11,7 +11,7 @@ use quorate_node_api::store_error;
 use quorate_node_flow_runner::metrics::{FlowMetrics, FlowMonitorMetrics};
 use quorate_node_network::metrics::RouterMetrics;
 use quorate_notary::NotaryMetrics;
-use quorate_rpc::api::{ActivitySample, MAX_ACTIVITY_SECONDS, NodeActivity};
+use quorate_rpc::api::{ActivitySample, MAX_ACTIVITY_SECONDS, MIN_ACTIVITY_SECONDS, NodeActivity};
 use quorate_rpc::{ErrorCode, RpcError, RpcResult};
 use quorate_runtime::metrics::DURATION_BUCKETS;
 use quorate_runtime::tasks::error_chain;
@@ -39,7 +39,6 @@ const SAVE_DELAY: Duration = Duration::from_secs(2);
 const MAX_LATEST_AGE: Duration = Duration::from_secs(30);
 
 const DEFAULT_SECONDS: u32 = 600;
-const MIN_SECONDS: u32 = 60;
 const MAX_STEPS: u32 = 360;
 const MAX_CACHED_RANGES: usize = 8;
 
@@ -127,8 +126,9 @@ impl ActivityReader {
         now: Timestamp,
     ) -> RpcResult<NodeActivity> {
         let seconds = seconds.unwrap_or(DEFAULT_SECONDS);
-        if !(MIN_SECONDS..=MAX_ACTIVITY_SECONDS).contains(&seconds) {
-            let message = format!("seconds must be from {MIN_SECONDS} to {MAX_ACTIVITY_SECONDS}");
+        if !(MIN_ACTIVITY_SECONDS..=MAX_ACTIVITY_SECONDS).contains(&seconds) {
+            let message =
+                format!("seconds must be from {MIN_ACTIVITY_SECONDS} to {MAX_ACTIVITY_SECONDS}");
             return Err(RpcError::invalid(message));
         }
         let until = interval_end(now - SAVE_DELAY);

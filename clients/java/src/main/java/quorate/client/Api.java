@@ -1336,14 +1336,14 @@ public final class Api {
    *
    * @param seconds The length of the range, from 60 to 604,800. Defaults to 600. May be null.
    */
-  public record NodeActivityRequest(Long seconds) {
+  public record NodeActivityRequest(Integer seconds) {
     /** Leaves out the optional fields. */
     public NodeActivityRequest() {
       this(null);
     }
 
     /** Returns a copy with this <code>seconds</code>. */
-    public NodeActivityRequest withSeconds(Long seconds) {
+    public NodeActivityRequest withSeconds(Integer seconds) {
       return new NodeActivityRequest(seconds);
     }
   }
