@@ -31,7 +31,7 @@ pub(super) struct Arguments {
     /// Keep flows and sessions. Use this to complete an earlier recovery, never after a rollback
     #[arg(long, conflicts_with = "dry_run")]
     fetch_only: bool,
-    /// Make a restored database usable without fetching what it has lost. The node must be stopped,
+    /// Make a restored database usable without fetching what it has lost. No instance may be active,
     /// and the database must not hold a notary's spent states. Prefer a full recovery
     #[arg(long, conflicts_with_all = [
         "dry_run", "fetch_only", "take_over", "automatic", "observer_of", "accept", "member_timeout"
@@ -156,8 +156,9 @@ async fn mark_restored(
     show!(
         "Sessions with all peers have been reset, {ended} unfinished flow(s) have been ended with \
          an unknown outcome, and the node can run again. Its vault lacks all transactions since \
-         the backup. To fetch them, run `quorate node recover --fetch-only`. Until then, or \
-         until `quorate node acknowledge recovery`, a node with deposits refuses new client ids."
+         the backup. To fetch them, run `quorate node recover --take-over --fetch-only`. Until \
+         then, or until `quorate node acknowledge recovery`, a node with deposits refuses new \
+         client ids."
     );
     Ok(ExitCode::SUCCESS)
 }
@@ -261,7 +262,7 @@ fn print_deposits(deposits: &DepositReport, dry_run: bool) {
     for worker in &deposits.unrepaired {
         show!(
             "  NOT REPAIRED: {worker} was restored, replaced or removed, and this node had not yet \
-             deposited its transactions again."
+             deposited its transactions again. A running node does that by itself."
         );
     }
     if deposits.unrecovered.count > 0 {
