@@ -81,10 +81,18 @@ fn has_no_listener(error: &anyhow::Error) -> bool {
     )
 }
 
-/// A process that has exited has no executable, even if its parent has not reaped it yet.
 fn is_running(process: i32) -> bool {
-    let link = std::fs::read_link(format!("/proc/{process}/exe"));
-    !link.is_err_and(|error| error.kind() == ErrorKind::NotFound)
+    match std::fs::read_to_string(format!("/proc/{process}/status")) {
+        Ok(status) => !has_exited(&status),
+        Err(error) => error.kind() != ErrorKind::NotFound,
+    }
+}
+
+/// Returns whether a process only waits for its parent to reap it. Its main thread can be a zombie
+/// earlier, while other threads still keep its ports and files open.
+fn has_exited(status: &str) -> bool {
+    let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+    field("State:").is_some_and(|state| state.starts_with('Z')) && field("Threads:") == Some("1")
 }
 
 /// Changes the role of the running instance, and prints its report and the outcome.
@@ -189,5 +197,19 @@ pub(super) async fn query_node<T>(
             "the node did not respond within {} s: it is suspended or hung",
             timeout.as_secs()
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn process_has_exited_only_when_all_its_threads_have() {
+        let status =
+            |state, threads| format!("Name:\tquorate\nState:\t{state}\nThreads:\t{threads}\n");
+        assert!(has_exited(&status("Z (zombie)", 1)));
+        assert!(!has_exited(&status("Z (zombie)", 3)));
+        assert!(!has_exited(&status("R (running)", 1)));
     }
 }
