@@ -300,6 +300,9 @@ impl Parser<'_> {
                 start,
                 "this number is too large; put it in quotes if the flow expects a string",
             )),
+            Ok(_) if quorate_rpc::wire::is_rounded(text) => {
+                Err(self.error_at(start, "this number would be rounded; put it in quotes"))
+            }
             Ok(number) => Ok(Value::Number(number)),
             Err(_) => Ok(Value::String(text.to_owned())),
         }
@@ -412,6 +415,7 @@ mod tests {
             ("a: \"\\q\"", 3, "escape"),
             ("a: x\"y\"", 4, "in an unquoted string"),
             ("a: 99999999999999999999", 3, "too large"),
+            ("a: 1.000000000000000001", 3, "would be rounded"),
             (": 1", 0, "expected a name"),
             ("a: 1, ,", 6, "expected a name"),
             ("{a: 1} b", 7, "after the end"),

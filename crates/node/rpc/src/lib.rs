@@ -3,7 +3,7 @@
 //! `quorate-node-api`.
 //!
 //! Start reading at [`methods`] for the list of RPC methods, at [`api`] for the data types, and at
-//! [`Client`] for making calls. Only the node's gRPC server needs [`wire`], and no other code uses
+//! [`Client`] for making calls. [`wire`] has the gRPC encoding and the checks of JSON input. No other code uses
 //! the generated protobuf types. The operator's local commands use [`control`].
 
 #![warn(missing_docs)]

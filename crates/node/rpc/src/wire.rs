@@ -101,21 +101,31 @@ fn parse_request_json<T: serde::de::DeserializeOwned>(
     parse_json(field, text)
 }
 
-/// Rejects JSON text with more than [`api::MAX_JSON_VALUES`] values, without parsing it. An empty
-/// array or object counts as having one element. `field` names the text in the error.
+/// Rejects JSON text that has more than [`api::MAX_JSON_VALUES`] values, or a number that parsing would
+/// [round](is_rounded). An empty array or object counts as having one element. `field` names the text in
+/// the error.
 pub fn check_json_values(field: &'static str, json: &[u8]) -> Result<(), WireError> {
     let mut values = 0;
     let mut in_string = false;
-    let mut bytes = json.iter();
-    while let Some(byte) = bytes.next() {
+    let mut rest = json;
+    while let Some(byte) = rest.first() {
+        let mut length = 1;
         match byte {
             b'"' => in_string = !in_string,
-            b'\\' => {
-                bytes.next();
-            }
+            b'\\' => length = rest.len().min(2),
             b'[' | b'{' | b',' if !in_string => values += 1,
+            b'0'..=b'9' if !in_string => {
+                let is_part = |it: &&u8| it.is_ascii_digit() || b".eE+-".contains(it);
+                length = rest.iter().take_while(is_part).count();
+                let number = String::from_utf8_lossy(&rest[..length]);
+                if is_rounded(&number) {
+                    let reason = format!("write this number in quotes, or it is rounded: {number}");
+                    return Err(WireError::new(field, reason));
+                }
+            }
             _ => {}
         }
+        rest = &rest[length..];
     }
     let limit = api::MAX_JSON_VALUES;
     if values > limit {
@@ -123,6 +133,19 @@ pub fn check_json_values(field: &'static str, json: &[u8]) -> Result<(), WireErr
         return Err(WireError::new(field, reason));
     }
     Ok(())
+}
+
+/// Returns whether a JSON number has more digits than a 64-bit integer or an `f64` can hold. After
+/// parsing, nothing would show that `1.000000000000000001` was not `1.0`.
+pub fn is_rounded(number: &str) -> bool {
+    let significant_digits = |text: &str| {
+        let mantissa = text.split(['e', 'E']).next().unwrap_or_default();
+        mantissa.replace(['-', '.'], "").trim_matches('0').to_owned()
+    };
+    number.trim_start_matches('-').parse::<u64>().is_err()
+        && number.parse::<f64>().is_ok_and(|parsed| {
+            significant_digits(&format!("{parsed:e}")) != significant_digits(number)
+        })
 }
 
 /// Implements [`Wire`] for each listed type from two closures, one per direction.
@@ -653,5 +676,37 @@ impl Wire<BTreeMap<String, u64>> for BTreeMap<api::FlowState, u64> {
             Ok((api::FlowState::from_proto(field, i32::from(state))?, count))
         });
         counts.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_numbers_that_parsing_preserves_are_accepted() {
+        let check = |value: &str| check_json_values("body", format!("[true, {value}]").as_bytes());
+        for exact in [
+            "100.50",
+            "0.0",
+            "-1.50E+3",
+            "0.30000000000000004",
+            "18446744073709551615",
+            "1.50000000000000000000000",
+            r#""1.000000000000000001""#,
+            r#""\" 1.000000000000000001""#,
+        ] {
+            assert!(check(exact).is_ok(), "{exact}");
+        }
+        for rounded in [
+            "1.000000000000000001",
+            "-0.99999999999999999",
+            "1000000000000000001e-18",
+            "100000000000000000001",
+            "1e-400",
+            r#"{"a\\": 10000000000.00000001}"#,
+        ] {
+            assert!(check(rounded).is_err(), "{rounded}");
+        }
     }
 }

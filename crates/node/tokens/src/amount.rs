@@ -152,7 +152,8 @@ impl<'de, U: Unit> Deserialize<'de> for Amount<U> {
 /// A positive amount in major units without a unit, as a user enters it, such as `100.50`.
 ///
 /// In JSON it is a number or a string. A floating-point number with more than 15 significant digits
-/// is rejected, because it may have been rounded in transit.
+/// is rejected, because it may have been rounded in transit. The node's API rejects one that would be
+/// rounded to fewer digits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 #[schemars(extend("type" = ["string", "number"]), example = &"100.50")]
 pub struct Decimal(String);

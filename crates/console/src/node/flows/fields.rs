@@ -2,6 +2,7 @@
 //! The node validates the values.
 
 use quorate_rpc::api::RegisteredFlow;
+use quorate_rpc::wire;
 use serde_json::Value;
 
 use super::{Choice, name_choices};
@@ -134,11 +135,22 @@ impl Field {
 
     /// Returns the submitted value, or `None` if it is omitted. Invalid input sets `error`.
     pub(super) fn parse(&mut self) -> Option<Value> {
-        let parse = |text: &str| match self.kind {
-            Kind::Text => Ok(Value::from(text)),
-            Kind::Number => serde_json::from_str(text).map(Value::Number),
-            Kind::Boolean | Kind::Json => serde_json::from_str(text),
-            Kind::Unknown => Ok(serde_json::from_str(text).unwrap_or_else(|_| text.into())),
+        let parse = |text: &str| {
+            let value = match self.kind {
+                Kind::Text => Ok(Value::from(text)),
+                Kind::Number => serde_json::from_str(text).map(Value::Number),
+                Kind::Boolean | Kind::Json => serde_json::from_str(text),
+                Kind::Unknown => Ok(serde_json::from_str(text).unwrap_or_else(|_| text.into())),
+            };
+            let value = value.map_err(|error| match self.kind {
+                Kind::Number => "Enter a number, such as 12.".to_owned(),
+                _ => format!("This is not valid JSON: {error}."),
+            })?;
+            if !value.is_string() {
+                wire::check_json_values("Invalid value", text.as_bytes())
+                    .map_err(|it| it.to_string())?;
+            }
+            Ok(value)
         };
         let text = self.input.trim();
         if text.is_empty() && !(self.is_list && self.is_required) {
@@ -146,14 +158,11 @@ impl Field {
             return None;
         }
         let items = text.lines().map(str::trim).filter(|line| !line.is_empty());
-        let value = match self.is_list {
+        let value: Result<Value, String> = match self.is_list {
             true => items.map(parse).collect(),
             false => parse(text),
         };
-        self.error = value.as_ref().err().map(|error| match self.kind {
-            Kind::Number => "Enter a number, such as 12.".to_owned(),
-            _ => format!("This is not valid JSON: {error}."),
-        });
+        self.error = value.as_ref().err().cloned();
         value.ok()
     }
 }
@@ -235,6 +244,7 @@ mod tests {
             (list("string"), "a\r\n\r\n2", Some(json!(["a", "2"]))),
             (list("object"), "[{}]", Some(json!([{}]))),
             (json!({ "type": "object" }), "{", None),
+            (json!({ "type": "object" }), r#"{"amount": 1.000000000000000001}"#, None),
             (json!({}), "GBP", Some(json!("GBP"))),
             (json!(true), "[1]", Some(json!([1]))),
         ] {

@@ -59,6 +59,10 @@ async fn web_api_and_operations_endpoint_respond() {
     assert_eq!(error["error"]["code"], json!("NOT_FOUND"));
     let (status, _) = http(web, "GET", "/api/v1/flows", None, "").await;
     assert_eq!(status, 401);
+    let rounded = r#"{"flow": "cash.Issue",
+        "arguments": {"amount": 1.000000000000000001, "currency": "GBP"}}"#;
+    let (status, error) = http(web, "POST", "/api/v1/flows", Some("admin:secret"), rounded).await;
+    assert!(status == 400 && error.contains("in quotes"), "{status}: {error}");
 
     let get = |path: &'static str| http(a.operations, "GET", path, None, "");
     let (status, ready) = get("/readyz").await;
