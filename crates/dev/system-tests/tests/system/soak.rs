@@ -1,6 +1,9 @@
 //! Payments at a steady rate through a hot-hot node and a notary cluster, during every routine task.
 //! The nodes run in production mode, with a doorman and a network map service.
 //!
+//! The servers are always optimised. Otherwise they need more than one CPU for this load, and the latency
+//! shows only how fast the machine is.
+//!
 //! | Variable | Default | Meaning |
 //! |---|---|---|
 //! | `TEST_SOAK_MINUTES` | 5 | The duration. The tasks are spread over its first half |
@@ -10,6 +13,9 @@
 mod chart;
 
 use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -69,6 +75,25 @@ const TASKS: [Task; 10] = [
     Task::DatabaseSwitchover,
 ];
 
+/// The `quorate` program. An unoptimised test compiles it, which takes minutes the first time.
+static SERVER: LazyLock<PathBuf> = LazyLock::new(|| {
+    if !cfg!(debug_assertions) {
+        return crate::binary().into();
+    }
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
+    let mut build = Command::new(env!("CARGO"));
+    build.args(["build", "--quiet", "--locked", "--no-default-features", "--profile=soak"]);
+    build.args(["--package=quorate-cli", "--bin=quorate", "--target-dir"]).arg(target);
+    local_network::run(&mut build).unwrap();
+    // Otherwise the servers' fsync calls could wait for what the build has written.
+    local_network::run(Command::new("sync").arg("--file-system").arg(target)).unwrap();
+    target.join("soak/quorate")
+});
+
+fn server(subcommand: &str) -> Command {
+    crate::quorate_at(&*SERVER, subcommand)
+}
+
 fn setting(name: &str, default: u32) -> u32 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a whole number"))
 }
@@ -94,6 +119,7 @@ struct Soak {
 
 impl Soak {
     async fn start() -> Result<Self> {
+        LazyLock::force(&SERVER);
         let notes =
             [TestApp::new("tests/apps/notes"), TestApp::new("tests/apps/notes").feature("v2")];
         notes.iter().for_each(|app| drop(app.package()));
@@ -101,7 +127,7 @@ impl Soak {
         directory.set_keep(true);
         let bank = NodeSpec::in_mode("PartyB", Mode::HotHot, 3);
         let mut cluster = LocalNotaryCluster::prepare(&NetworkSpec {
-            program: crate::quorate,
+            program: server,
             directory: Some(directory.path().join("network")),
             keep: false,
             engine: Engine::Postgres,
