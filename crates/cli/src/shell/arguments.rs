@@ -295,11 +295,6 @@ impl Parser<'_> {
             return Ok(Value::String(text.to_owned()));
         }
         match serde_json::from_str::<Number>(text) {
-            // Parsing a large integer as a float would silently lose digits.
-            Ok(number) if number.is_f64() && !text.contains(['.', 'e', 'E']) => Err(self.error_at(
-                start,
-                "this number is too large; put it in quotes if the flow expects a string",
-            )),
             Ok(_) if quorate_rpc::wire::is_rounded(text) => {
                 Err(self.error_at(start, "this number would be rounded; put it in quotes"))
             }
@@ -414,7 +409,7 @@ mod tests {
             ("a: \"x", 3, "no closing quote"),
             ("a: \"\\q\"", 3, "escape"),
             ("a: x\"y\"", 4, "in an unquoted string"),
-            ("a: 99999999999999999999", 3, "too large"),
+            ("a: 99999999999999999999", 3, "would be rounded"),
             ("a: 1.000000000000000001", 3, "would be rounded"),
             (": 1", 0, "expected a name"),
             ("a: 1, ,", 6, "expected a name"),

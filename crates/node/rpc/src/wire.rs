@@ -114,7 +114,7 @@ pub fn check_json_values(field: &'static str, json: &[u8]) -> Result<(), WireErr
             b'"' => in_string = !in_string,
             b'\\' => length = rest.len().min(2),
             b'[' | b'{' | b',' if !in_string => values += 1,
-            b'0'..=b'9' if !in_string => {
+            b'-' | b'0'..=b'9' if !in_string => {
                 let is_part = |it: &&u8| it.is_ascii_digit() || b".eE+-".contains(it);
                 length = rest.iter().take_while(is_part).count();
                 let number = String::from_utf8_lossy(&rest[..length]);
@@ -142,7 +142,8 @@ pub fn is_rounded(number: &str) -> bool {
         let mantissa = text.split(['e', 'E']).next().unwrap_or_default();
         mantissa.replace(['-', '.'], "").trim_matches('0').to_owned()
     };
-    number.trim_start_matches('-').parse::<u64>().is_err()
+    number.parse::<u64>().is_err()
+        && number.parse::<i64>().is_err()
         && number.parse::<f64>().is_ok_and(|parsed| {
             significant_digits(&format!("{parsed:e}")) != significant_digits(number)
         })
@@ -692,6 +693,7 @@ mod tests {
             "-1.50E+3",
             "0.30000000000000004",
             "18446744073709551615",
+            "-9223372036854775808",
             "1.50000000000000000000000",
             r#""1.000000000000000001""#,
             r#""\" 1.000000000000000001""#,
@@ -703,6 +705,7 @@ mod tests {
             "-0.99999999999999999",
             "1000000000000000001e-18",
             "100000000000000000001",
+            "-9223372036854775809",
             "1e-400",
             r#"{"a\\": 10000000000.00000001}"#,
         ] {
