@@ -101,20 +101,25 @@ fn parse_request_json<T: serde::de::DeserializeOwned>(
     parse_json(field, text)
 }
 
-/// Rejects JSON text that has more than [`api::MAX_JSON_VALUES`] values, or a number that parsing would
-/// [round](is_rounded). An empty array or object counts as having one element. `field` names the text in
-/// the error.
+/// Rejects JSON text that has more than [`api::MAX_JSON_VALUES`] values, a number that parsing would
+/// [round](is_rounded), or a key that `serde_json` reserves. An empty array or object counts as having
+/// one element. `field` names the text in the error.
 pub fn check_json_values(field: &'static str, json: &[u8]) -> Result<(), WireError> {
     let mut values = 0;
-    let mut in_string = false;
     let mut rest = json;
     while let Some(byte) = rest.first() {
         let mut length = 1;
         match byte {
-            b'"' => in_string = !in_string,
-            b'\\' => length = rest.len().min(2),
-            b'[' | b'{' | b',' if !in_string => values += 1,
-            b'-' | b'0'..=b'9' if !in_string => {
+            b'"' => {
+                length = string_length(rest);
+                let (string, after) = rest.split_at(length);
+                if after.trim_ascii_start().starts_with(b":") && is_reserved_key(string) {
+                    let reason = format!("a key must not start with {RESERVED_KEY_PREFIX}");
+                    return Err(WireError::new(field, reason));
+                }
+            }
+            b'[' | b'{' | b',' => values += 1,
+            b'-' | b'0'..=b'9' => {
                 let is_part = |it: &&u8| it.is_ascii_digit() || b".eE+-".contains(it);
                 length = rest.iter().take_while(is_part).count();
                 let number = String::from_utf8_lossy(&rest[..length]);
@@ -133,6 +138,31 @@ pub fn check_json_values(field: &'static str, json: &[u8]) -> Result<(), WireErr
         return Err(WireError::new(field, reason));
     }
     Ok(())
+}
+
+/// Returns the length of the JSON string at the start of `json`, including its quotes. An unterminated
+/// string takes the whole input.
+fn string_length(json: &[u8]) -> usize {
+    let mut at = 1;
+    while let Some(byte) = json.get(at) {
+        match byte {
+            b'"' => return at + 1,
+            b'\\' => at += 2,
+            _ => at += 1,
+        }
+    }
+    json.len()
+}
+
+/// `serde_json` parses the string under such a key as more JSON, if any crate in the build enables its
+/// feature `raw_value` or `arbitrary_precision`. That JSON would escape [`check_json_values`].
+const RESERVED_KEY_PREFIX: &str = "$serde_json::private::";
+
+/// Decodes the quoted key first, because any of its characters may be escaped.
+fn is_reserved_key(quoted: &[u8]) -> bool {
+    matches!(quoted.get(1), Some(b'$' | b'\\'))
+        && serde_json::from_slice::<String>(quoted)
+            .is_ok_and(|key| key.starts_with(RESERVED_KEY_PREFIX))
 }
 
 /// Returns whether a JSON number has more digits than a 64-bit integer or an `f64` can hold. After
@@ -683,6 +713,21 @@ impl Wire<BTreeMap<String, u64>> for BTreeMap<api::FlowState, u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn json_inside_a_string_cannot_escape_the_checks() {
+        let check = |json: &str| check_json_values("body", json.as_bytes());
+        for smuggled in [
+            r#"{"$serde_json::private::RawValue":"1.000000000000000001"}"#,
+            r#"[{"\u0024serde_json::private::RawValue" : "[0,0]"}]"#,
+            r#"{"a":"\\","b":{"$serde\u005fjson::private::Number":"1"}}"#,
+        ] {
+            assert!(check(smuggled).is_err(), "{smuggled}");
+        }
+        for harmless in [r#"{"$ref":"$serde_json::private::RawValue"}"#, r#"{"\"#, "\""] {
+            assert!(check(harmless).is_ok(), "{harmless}");
+        }
+    }
 
     #[test]
     fn only_numbers_that_parsing_preserves_are_accepted() {
