@@ -544,14 +544,18 @@ impl ShellSession {
         parties: &[&str],
         nested: bool,
     ) -> Result<(), CommandError> {
-        let short = names::abbreviated_parties(fields, parties, nested);
-        if !short.is_empty() {
-            let nodes = self.client.network_map_snapshot().await?;
-            for name in short {
-                let legal_name = names::resolve_party(&nodes, name)?.to_string();
-                let _ = writeln!(std::io::stderr(), "'{name}' is {legal_name}");
-                *name = legal_name;
-            }
+        for name in names::abbreviated_parties(fields, parties, nested) {
+            let resolved = self.client.resolve_party_name(name.clone()).await;
+            let legal_name = resolved.map_err(|error| match error {
+                ClientError::Rejected { error, .. }
+                    if matches!(error.code, ErrorCode::NotFound | ErrorCode::Conflict) =>
+                {
+                    CommandError::Usage(error.message)
+                }
+                other => other.into(),
+            })?;
+            let _ = writeln!(std::io::stderr(), "'{name}' is {legal_name}");
+            *name = legal_name.to_string();
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use quorate_identity::{Party, PartyName, X500Name};
+use quorate_identity::{Party, X500Name};
 use quorate_rpc::Method;
 use quorate_rpc::api::{NodeInfo, RegisteredFlow};
 use serde_json::{Map, Value};
@@ -32,12 +32,6 @@ pub(super) fn resolve_flow<'a>(
         (_, []) => Ok(None),
         _ => Err(ambiguous_name(input, candidates.iter().map(|flow| &flow.name))),
     }
-}
-
-/// Finds the only party in the network map whose organisation is `input`.
-pub(super) fn resolve_party(nodes: &[NodeInfo], input: &str) -> Result<X500Name, CommandError> {
-    let known = nodes.iter().flat_map(parties).map(|party| &party.name);
-    PartyName::Organisation(input.to_owned()).resolve(known).map_err(CommandError::usage)
 }
 
 /// Returns all legal identities that a node hosts.

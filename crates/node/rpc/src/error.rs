@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use quorate_identity::ResolveError;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -159,6 +160,16 @@ fn remedy_suffix(remedy: &Option<String>) -> String {
     match remedy {
         Some(remedy) => format!(" ({remedy})"),
         None => String::new(),
+    }
+}
+
+impl From<ResolveError> for RpcError {
+    fn from(error: ResolveError) -> Self {
+        let code = match error {
+            ResolveError::Unknown { .. } => ErrorCode::NotFound,
+            ResolveError::Ambiguous { .. } => ErrorCode::Conflict,
+        };
+        Self::new(code, error.to_string())
     }
 }
 

@@ -720,6 +720,21 @@ methods! {
         for_limited_users: true,
     }
 
+    /// Returns the only legal name with this organisation, in any letter case. Former members count
+    /// too, so that a namesake does not replace a member that has left. Returns `NOT_FOUND` if there
+    /// is no such name, and `CONFLICT` if there are several.
+    ResolvePartyName {
+        call: fn resolve_party_name(organisation: String) -> X500Name,
+        name: "resolvePartyName",
+        help: "Look up the only legal name with an organisation",
+        read_only: true,
+        http: Get "/legal-name",
+        grpc: { ResolvePartyName(ResolvePartyNameRequest { organisation }) -> LegalNameReply },
+        policy: default,
+        usage: "organisation: <name>",
+        for_limited_users: true,
+    }
+
     /// Returns the outbound queue of each peer for which a message was ever queued.
     PeerQueues {
         call: fn peer_queues() -> Vec<api::PeerQueue>,

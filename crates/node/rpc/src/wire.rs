@@ -302,6 +302,7 @@ wrapper!(u64 => CountReply.count);
 wrapper!(Timestamp => TimeReply.micros);
 wrapper!(AttachmentId => AttachmentIdReply.id);
 wrapper!(Option<Party> => PartyReply.party);
+wrapper!(X500Name => LegalNameReply.name);
 wrapper!(Vec<Party> => PartyList.parties);
 wrapper!(Vec<api::FlowStatus> => FlowList.flows);
 wrapper!(Vec<api::FinishedFlow> => FinishedFlows.flows);

@@ -9,7 +9,6 @@ use askama::Template;
 use axum::Form;
 use axum::extract::Query;
 use axum::response::{IntoResponse, Redirect, Response};
-use quorate_identity::{PartyName, X500Name};
 use quorate_rpc::api::{self, ClientId, RegisteredFlow};
 use quorate_rpc::methods;
 use quorate_rpc::{ErrorCode, Method};
@@ -135,17 +134,17 @@ async fn resolve_parties(
     };
     values.retain(|it| it.as_str().is_some_and(|text| !text.contains('=')));
     // Without the permission, the node reports that the name is incomplete.
-    if values.is_empty() || !session.may_call(Method::NetworkMapSnapshot) {
+    if values.is_empty() || !session.may_call(Method::ResolvePartyName) {
         return Ok(None);
     }
-    let nodes = session.call(methods::NetworkMapSnapshot {}).await?;
-    let identities = nodes.into_iter().flat_map(|node| node.legal_identities);
-    let known: Vec<X500Name> = identities.map(|it| it.party.name).collect();
     for value in values {
-        let typed = PartyName::Organisation(value.as_str().unwrap_or_default().to_owned());
-        match typed.resolve(&known) {
+        let organisation = value.as_str().unwrap_or_default().to_owned();
+        match session.call(methods::ResolvePartyName { organisation }).await {
             Ok(name) => *value = name.to_string().into(),
-            Err(error) => return Ok(Some(error.to_string())),
+            Err(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::Conflict) => {
+                return Ok(Some(error.message));
+            }
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(None)

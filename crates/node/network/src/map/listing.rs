@@ -15,6 +15,8 @@ pub struct MapListing {
     pub nodes: Arc<BTreeMap<X500Name, Arc<VerifiedNodeInfo>>>,
     /// The members whose node infos are invalid or yet to be fetched.
     pub missing: Arc<BTreeSet<X500Name>>,
+    /// The members that the service no longer lists.
+    pub former: Arc<BTreeSet<X500Name>>,
     /// The parameters in effect on this node.
     pub parameters: Arc<VerifiedParameters>,
     pub proposed: Option<Arc<ParametersProposal>>,
@@ -28,6 +30,7 @@ impl MapListing {
         let [ours, theirs] = [self, other].map(|it| it.nodes.values().map(Arc::as_ptr));
         ours.ne(theirs)
             || self.missing != other.missing
+            || self.former != other.former
             || self.parameters != other.parameters
             || self.proposed != other.proposed
     }

@@ -197,6 +197,16 @@ impl NetworkSnapshot {
         self.nodes.keys().chain(missing).collect()
     }
 
+    /// Returns every name that a user may mean by a short name. It includes the members and notaries
+    /// that are absent, revoked or dropped. A name may occur several times.
+    pub fn known_names(&self) -> impl Iterator<Item = &X500Name> {
+        let listing = self.known.listing.iter();
+        let absent = listing.flat_map(|it| it.missing.iter().chain(it.former.iter()));
+        let notaries = self.notaries().iter().map(|it| &it.identity.name);
+        let former_notaries = self.known.current.former_notaries.iter().map(|it| &it.identity.name);
+        self.parties.keys().chain(absent).chain(&self.revoked).chain(notaries).chain(former_notaries)
+    }
+
     /// Returns whether a network map service determines the members and the parameters.
     pub fn has_service(&self) -> bool {
         self.known.listing.is_some()

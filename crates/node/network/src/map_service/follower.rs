@@ -85,6 +85,7 @@ impl MapFollower {
         let listing = MapListing {
             nodes: Arc::new(members.nodes()),
             missing: Arc::new(members.missing()),
+            former: Arc::new(map.content.former_members.clone()),
             parameters: usable(parameters)?,
             proposed: None,
             poll_requests: Arc::default(),
@@ -267,6 +268,7 @@ impl MapFollower {
         let listing = MapListing {
             nodes: Arc::new(self.members.nodes()),
             missing: Arc::new(self.members.missing()),
+            former: Arc::new(self.state.map.content.former_members.clone()),
             proposed: proposal(&self.state.map.content, parameters.signed.hash()),
             parameters,
             ..self.listing()

@@ -17,7 +17,7 @@ use quorate_flow::{
     AccountScope, ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, Origin, PartitionSet,
     ScopedClientId, describe_entry, pieces,
 };
-use quorate_identity::{HmacKey, Party, PublicKey, SecureHash, X500Name};
+use quorate_identity::{HmacKey, Party, PartyName, PublicKey, SecureHash, X500Name};
 use quorate_ledger::vault::{AggregateQuery, Cursor, Group, Page, VaultQuery, VaultUpdate};
 use quorate_ledger::{Account, AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TxId};
 use quorate_node_api::{Caller, check_cursor, store_error};
@@ -638,6 +638,10 @@ impl Operations<Caller> for Queries {
 
     async fn party_from_name(&self, _: &Caller, name: X500Name) -> RpcResult<Option<Party>> {
         Ok(self.network.borrow().party(&name).cloned())
+    }
+
+    async fn resolve_party_name(&self, _: &Caller, organisation: String) -> RpcResult<X500Name> {
+        Ok(PartyName::Organisation(organisation).resolve(self.network.borrow().known_names())?)
     }
 
     async fn peer_queues(&self, _: &Caller) -> RpcResult<Vec<api::PeerQueue>> {

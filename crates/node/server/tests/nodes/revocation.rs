@@ -72,6 +72,21 @@ async fn revoked_member_is_excluded_and_its_transactions_stay_valid() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn namesake_does_not_inherit_the_short_name_of_a_former_member() {
+    let (server, world) = MapServer::start(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    let client = a.client().await;
+    wait_until_known(&client, "PartyB", true).await;
+    let resolve = async || client.resolve_party_name("partyb".to_owned()).await;
+    assert_eq!(resolve().await.unwrap(), name("PartyB"));
+
+    server.change(|it| it.map.former_members.insert("O=PartyB, L=Lagos, C=NG".parse().unwrap()));
+    until("the node knows the former member", async || resolve().await.is_err()).await;
+    assert_contains(&resolve().await.unwrap_err(), "is ambiguous");
+    stop_all([a, b]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn overdue_crl_raises_a_warning_and_then_refuses_peers() {
     let (server, world) = MapServer::start(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
     let publish = |expires_in_days| {

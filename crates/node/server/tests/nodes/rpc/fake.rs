@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
+use quorate_identity::{KeyPair, Party, PartyName, SecureHash, X500Name};
 use quorate_ledger::network;
 use quorate_ledger::vault::{AggregateQuery, AggregateValue, Group, StateStatus, VaultQuery};
 use quorate_ledger::{
@@ -653,6 +653,12 @@ impl Operations<Caller> for FakeNode {
         Ok(Some(party("PartyA")).filter(|party| party.name == name))
     }
 
+    async fn resolve_party_name(&self, _: &Caller, organisation: String) -> RpcResult<X500Name> {
+        let nodes = self.shared.tables().network();
+        let known = nodes.iter().flat_map(|node| &node.legal_identities).map(|it| &it.party.name);
+        Ok(PartyName::Organisation(organisation).resolve(known)?)
+    }
+
     async fn current_node_time(&self, _: &Caller) -> RpcResult<Timestamp> {
         Ok(Timestamp::from_micros(1_234_567))
     }
@@ -722,7 +728,7 @@ fn users() -> Users {
             &[
                 "StartFlow.test.Hold",
                 "StartFlow.quorate.CheckNotary",
-                "InvokeRpc.networkMapSnapshot",
+                "InvokeRpc.resolvePartyName",
                 "InvokeRpc.stateMachinesFeed",
             ],
         ),

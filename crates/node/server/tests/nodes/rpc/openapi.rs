@@ -118,6 +118,7 @@ async fn requests_and_responses_conform_to_their_schemas() {
                 "terminate" => ("", json!({ "drain": true })),
                 "vaultTrack" => ("?cursor=0", Value::Null),
                 "wellKnownPartyFromX500Name" => ("?name=O=PartyA,L=Osaka,C=JP", Value::Null),
+                "resolvePartyName" => ("?organisation=PartyA", Value::Null),
                 _ => ("", Value::Null),
             };
             let path = path
