@@ -307,7 +307,7 @@ fn is_id(text: &str) -> bool {
 
 /// Resolves a legal name or an organisation among the certified names and, with `includes_pending`,
 /// the requested ones. Certified names always count, so that a non-member's request is not taken for
-/// a member's renewal.
+/// a member's renewal. An organisation never selects a new name, because anyone can request one.
 async fn resolve_name(
     session: &mut Session,
     text: &str,
@@ -323,12 +323,20 @@ async fn resolve_name(
         Status::Pending => includes_pending,
         Status::Rejected(_) => false,
     });
-    name.resolve(requests.iter().map(|it| &it.name)).map_err(|error| match error {
+    let known = requests.iter().map(|it| &it.name);
+    let name = name.resolve(known).map_err(|error| match error {
         ResolveError::Unknown { .. } => {
             Error::NotFound(format!("there is no certificate request with this id, and {error}"))
         }
         ResolveError::Ambiguous { .. } => Error::Conflict(error.to_string()),
-    })
+    })?;
+    if !requests.iter().any(|it| it.name == name && it.status != Status::Pending) {
+        return Err(Error::Conflict(format!(
+            "'{text}' matches only a request for {name}, which is not a member; use the request id \
+             that the applicant has confirmed, or the legal name"
+        )));
+    }
+    Ok(name)
 }
 
 async fn find_pending(session: &mut Session, id_or_name: &str) -> Result<Request, Error> {

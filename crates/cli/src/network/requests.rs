@@ -33,7 +33,7 @@ enum Command {
     },
     /// Issue certificates. First confirm the request id with the applicant
     Approve {
-        /// Request ids, or legal names or organisations for which exactly one request is pending
+        /// Request ids, or legal names for which exactly one request is pending
         #[arg(required = true, value_name = "REQUEST")]
         requests: Vec<String>,
         /// Approve a name even if it looks like a certified one
@@ -43,7 +43,7 @@ enum Command {
     /// Reject pending requests
     #[command(group(ArgGroup::new("selection").required(true)))]
     Reject {
-        /// Request ids, or legal names or organisations for which exactly one request is pending
+        /// Request ids, or legal names for which exactly one request is pending
         #[arg(group = "selection", value_name = "REQUEST")]
         requests: Vec<String>,
         /// Reject all pending requests from this client, as `list` shows it

@@ -86,6 +86,9 @@ async fn hostile_requests_are_refused(database: Database) {
     assert_refused(approve(&b.registry, "Modern Oil", true).await, "is ambiguous");
     let path = doorman::certificates(&b.registry, "modern oil").await.unwrap();
     assert_eq!(path.name(), member.name());
+
+    b.submit("Newcomer", &key()).await.ok();
+    assert_refused(approve(&b.registry, "Newcomer", true).await, "is not a member");
 }
 
 async fn flood_is_bounded_and_blocks_no_member(database: Database) {

@@ -115,7 +115,12 @@ impl Members {
             let notary = node.configuration.notary.as_ref()?;
             Some((node.notary_name()?, &notary.service.validating))
         });
-        let known = Vec::from_iter(parties().map(|party| party.name));
+        // A namesake's node info must not take the place of a notary that has none here.
+        let mut known = Vec::from_iter(parties().map(|party| party.name));
+        for node in plan.nodes.iter().chain(&plan.keyless) {
+            known.extend([node.name()].into_iter().chain(node.notary_name()).cloned());
+        }
+        known.extend(parameters.notary_names().cloned());
         let mut requested = BTreeMap::new();
         for (name, &validating) in &options.notaries {
             requested.insert(name.resolve(&known)?, validating);

@@ -149,13 +149,17 @@ impl ExistingParameters {
         former.is_some_and(|former| former.history == history.digest())
     }
 
-    /// Returns the legal names of the notaries to distrust, which are current or former ones.
-    fn distrusted(&self, options: &BootstrapOptions) -> Result<Vec<X500Name>, BootstrapError> {
+    /// Returns the names of the current and the former notaries.
+    pub(crate) fn notary_names(&self) -> impl Iterator<Item = &X500Name> {
         let current = self.notaries().iter().map(|it| &it.identity.name);
         let former = self.newest.iter().flat_map(|(_, newest)| &newest.former_notaries);
-        let known = Vec::from_iter(current.chain(former.map(|it| &it.identity.name)));
+        current.chain(former.map(|it| &it.identity.name))
+    }
+
+    /// Returns the legal names of the notaries to distrust, which are current or former ones.
+    fn distrusted(&self, options: &BootstrapOptions) -> Result<Vec<X500Name>, BootstrapError> {
         let names = options.distrusted_notaries.iter();
-        names.map(|name| Ok(name.resolve(known.iter().copied())?)).collect()
+        names.map(|name| Ok(name.resolve(self.notary_names())?)).collect()
     }
 
     /// Returns the notaries listed in the existing network parameters.

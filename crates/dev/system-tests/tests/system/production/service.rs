@@ -27,7 +27,7 @@ async fn commands_work_without_the_server_which_then_stops_cleanly() -> Result<(
         operator.run(arguments).assert_success(&[expected]);
     };
     submit(NOTARY)?;
-    run(&["requests", "approve", "notary"], "Approved O=Notary,");
+    run(&["requests", "approve", NOTARY], "Approved O=Notary,");
     run(&["requests", "export", NOTARY, "--out=a.pem"], "Wrote");
     CertificatePath::from_pem(&fs::read(directory.path().join("a.pem"))?)?;
     submit("O=N0tary, L=London, C=GB")?;

@@ -29,6 +29,19 @@ fn member_joins_after_the_others_have_taken_their_keys() {
 }
 
 #[test]
+fn short_name_does_not_make_a_namesake_a_notary() {
+    let member = NetworkDir::new();
+    member.add_node("NOTARY", 10000, DEVELOPMENT);
+    member.run().unwrap();
+    let mut operator = NetworkDir::new();
+    operator.add_node("Notary", 11000, DEVELOPMENT);
+    let file = node_info_file(&name("NOTARY"));
+    fs::copy(member.path("NOTARY").join(&file), operator.path(&file)).unwrap();
+    operator.options.notaries = [("Notary".parse().unwrap(), true)].into();
+    operator.assert_rejected(&["is ambiguous"]);
+}
+
+#[test]
 fn node_infos_alone_form_a_network() {
     let member = NetworkDir::new();
     let mut operator = NetworkDir::new();
