@@ -9,6 +9,7 @@ use tonic::{Response, Status, Streaming};
 
 use crate::api::{self, ClientId, FlowHandle, FlowId, FlowKey, FlowState, FlowStatus, StartFlow};
 use crate::client::{CallSpec, Client, ClientError};
+use crate::error::ErrorCode;
 use crate::methods::Method;
 use crate::wire::{Wire, proto};
 
@@ -306,11 +307,16 @@ impl RunningFlow {
     }
 
     /// Removes the flow's client id and stored result from the node. Call this after processing the
-    /// result. Returns `false` if nothing was removed.
+    /// result. Returns `false` if nothing was removed, as when another flow has the client id now.
     pub async fn remove_client_id(self) -> Result<bool, ClientError> {
-        match self.handle.client_id {
-            Some(id) => self.client.remove_client_id(id).await,
-            None => Ok(false),
+        let Some(id) = self.handle.client_id.clone() else {
+            return Ok(false);
+        };
+        match self.status().await {
+            Ok(_) => self.client.remove_client_id(id).await,
+            Err(ClientError::FlowReplaced { .. }) => Ok(false),
+            Err(error) if error.code() == Some(ErrorCode::NotFound) => Ok(false),
+            Err(error) => Err(error),
         }
     }
 }

@@ -73,6 +73,8 @@ async fn client_id_identifies_one_flow_until_removed() {
     new_flow.result(TIMEOUT).await.unwrap();
     let stale = again.result(TIMEOUT).await;
     assert!(matches!(stale, Err(quorate_rpc::ClientError::FlowReplaced { .. })), "{stale:?}");
+    assert!(!again.remove_client_id().await.unwrap());
+    new_flow.status().await.unwrap();
     // The id of a running flow cannot be removed.
     let id = ClientId::new("two").unwrap();
     let nap = client.start_flow_with_client_id(id.clone(), "test.Nap", json!({ "millis": 60_000 }));
