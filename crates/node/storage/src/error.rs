@@ -264,8 +264,7 @@ pub enum SchemaError {
     /// The database was migrated by a newer release.
     #[error(
         "the database has version {found} of '{component}', but this binary supports \
-         versions up to {known}: run the newer release, or restore a backup made before its \
-         migration"
+         versions up to {known}: run the newer release"
     )]
     Newer {
         /// The schema that is too new: the node's core schema or an application's schema.
