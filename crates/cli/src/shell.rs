@@ -30,6 +30,7 @@ use self::commands::{NextStep, ShellSession};
 use self::error::CommandError;
 use self::interactive::{Prompt, PromptInput};
 use self::output::{OutputFormat, Sink, escape_controls};
+use crate::exit::Exit;
 
 const DEFAULT_PORT: u16 = 10003;
 
@@ -107,8 +108,8 @@ pub(crate) struct ShellArgs {
     #[arg(long, default_value_t = 300)]
     flow_timeout: u64,
 
-    /// Continue a script after a command fails. The shell still exits with the failed command's
-    /// code
+    /// Continue a script after a command fails. The shell still exits with the highest code of
+    /// the failed commands
     #[arg(long)]
     keep_going: bool,
 
@@ -122,7 +123,7 @@ pub(crate) struct ShellArgs {
 }
 
 /// Runs the shell. The exit code is 0 on success, 1 if a command failed, 2 for a usage error and 3
-/// if the node was unreachable.
+/// if the outcome is unknown.
 pub(crate) async fn run(args: ShellArgs) -> anyhow::Result<ExitCode> {
     let options = client_options(&args.connection)?;
     let mut output = Stdout;
@@ -234,7 +235,12 @@ impl Sink for Stdout {
         let mut out = std::io::stdout().lock();
         writeln!(out, "{}", escape_controls(text))
             .and_then(|()| out.flush())
-            .map_err(|_| CommandError::OutputClosed)
+            .map_err(|error| match error.kind() {
+                std::io::ErrorKind::BrokenPipe => CommandError::OutputClosed,
+                _ => CommandError::Incomplete(format!(
+                    "cannot write the output, although the command may have succeeded: {error}"
+                )),
+            })
     }
 
     /// Writes a stream item as one line of JSON regardless of the output format, so that other
@@ -269,11 +275,17 @@ async fn run_script(
         match session.execute(&line, output).await {
             Ok(NextStep::Continue) => {}
             Ok(NextStep::Exit) => break,
+            Err(CommandError::OutputClosed) => {
+                let notice = "standard output is closed, so the script has stopped after line";
+                let _ = writeln!(std::io::stderr().lock(), "{notice} {number}");
+                return Ok(Exit::Incomplete.code());
+            }
             Err(failure) => {
                 let _ = write!(std::io::stderr().lock(), "line {number}: ");
                 print_failure(&failure);
-                code = failure.exit_code();
-                if !keep_going || matches!(failure, CommandError::OutputClosed) {
+                // A later failure must not hide an unknown outcome.
+                code = code.max(failure.exit_code());
+                if !keep_going {
                     break;
                 }
             }

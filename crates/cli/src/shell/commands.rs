@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_ledger::TxId;
 use quorate_ledger::vault::{PageRequest, VaultQuery};
-use quorate_rpc::api::{ClientId, FlowId, FlowKey, StartFlow};
+use quorate_rpc::api::{ClientId, FlowId, FlowKey, FlowStatus, StartFlow};
 use quorate_rpc::{Client, ClientError, ErrorCode, Method, RunningFlow};
 use serde_json::{Map, Value, json};
 
@@ -400,12 +400,11 @@ impl ShellSession {
                 self.run_flow("quorate.CheckNotary", arguments.into(), sink).await
             }
             "status" => {
-                let key = parse_flow_key(rest)?;
-                let status = self.client.flow_status(key, Duration::ZERO).await?;
+                let (_, status) = self.find_flow(rest).await?;
                 self.print_value(&json!(status), sink)
             }
             "result" => {
-                let key = parse_flow_key(rest)?;
+                let (key, _) = self.find_flow(rest).await?;
                 let result = self.client.flow_result(key, self.flow_timeout).await?;
                 self.print_value(&result, sink)
             }
@@ -415,7 +414,7 @@ impl ShellSession {
                 self.control_flow("killed", id.trim(), kill, sink).await?;
                 // The flow's error names the transactions in doubt. The kill has succeeded even if
                 // the user may not read it.
-                let key = parse_flow_key(id.trim())?;
+                let key = FlowKey::Flow(parse_flow_id(&id)?);
                 let status = self.client.flow_status(key, KILL_TIMEOUT).await;
                 match status.ok().and_then(|status| status.error) {
                     Some(error) => sink.line(&error),
@@ -433,6 +432,29 @@ impl ShellSession {
         }
     }
 
+    /// Looks up a flow by its id or its client id. A UUID can be either.
+    async fn find_flow(&self, text: &str) -> Result<(FlowKey, FlowStatus), CommandError> {
+        let word = single_argument(text, "a flow id or client id")?;
+        let look_up = async |key: FlowKey| {
+            let status = self.client.flow_status(key.clone(), Duration::ZERO).await?;
+            Ok::<_, ClientError>((key, status))
+        };
+        let is_missing = |error: &ClientError| {
+            matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::PermissionDenied))
+        };
+        let client_key = FlowKey::Client(ClientId::new(word).map_err(CommandError::usage)?);
+        let Ok(flow_id) = word.parse::<FlowId>() else {
+            return Ok(look_up(client_key).await?);
+        };
+        match look_up(FlowKey::Flow(flow_id)).await {
+            Err(first) if is_missing(&first) => match look_up(client_key).await {
+                Err(second) if is_missing(&second) => Err(first.into()),
+                found => Ok(found?),
+            },
+            found => Ok(found?),
+        }
+    }
+
     /// Kills, pauses or retries one flow. Fails if the node did not apply the action, so that
     /// scripts can detect it.
     async fn control_flow<F: Future<Output = Result<bool, ClientError>>>(
@@ -442,8 +464,7 @@ impl ShellSession {
         action: impl FnOnce(FlowId) -> F,
         sink: &mut dyn Sink,
     ) -> Result<(), CommandError> {
-        let id = single_argument(rest, "a flow id")?;
-        let id: FlowId = id.parse().map_err(CommandError::usage)?;
+        let id = parse_flow_id(rest)?;
         if action(id.clone()).await? {
             sink.line(&format!("Flow {id} was {past_tense}"))
         } else {
@@ -572,11 +593,15 @@ impl ShellSession {
         let id = flow.id();
         let seconds = self.flow_timeout.as_secs();
         let result = result.map_err(|error| match error {
-            ClientError::TimedOut { .. } => CommandError::Unreachable(format!(
+            ClientError::TimedOut { .. } => CommandError::Incomplete(format!(
                 "flow {id} did not finish within {seconds} s; it is still running, and 'flow \
                  result {id}' continues waiting"
             )),
-            other => other.into(),
+            failed @ ClientError::FlowFailed { .. } => failed.into(),
+            other => CommandError::Incomplete(format!(
+                "flow {id} has started, but its outcome is unknown: {}",
+                CommandError::from(other)
+            )),
         })?;
         self.print_value(&json!({ "flowId": id, "result": result }), sink)
     }
@@ -674,13 +699,8 @@ impl ShellSession {
     }
 }
 
-fn parse_flow_key(text: &str) -> Result<FlowKey, CommandError> {
-    let word = single_argument(text, "a flow id or client id")?;
-    if let Ok(id) = word.parse::<FlowId>() {
-        return Ok(FlowKey::Flow(id));
-    }
-    let id = ClientId::new(word).map_err(CommandError::usage)?;
-    Ok(FlowKey::Client(id))
+fn parse_flow_id(text: &str) -> Result<FlowId, CommandError> {
+    single_argument(text, "a flow id")?.parse().map_err(CommandError::usage)
 }
 
 fn unknown_subcommand(group: &str, command: &str) -> CommandError {

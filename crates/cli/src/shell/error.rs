@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_rpc::{ClientError, ErrorCode};
+use quorate_rpc::ClientError;
 
 use crate::exit::Exit;
 
@@ -13,8 +13,8 @@ pub(super) enum CommandError {
     Usage(String),
     /// The shell command was valid but failed.
     Failed(String),
-    /// The node was unreachable, was not ready or did not respond in time.
-    Unreachable(String),
+    /// The shell command may or may not have taken effect, as when the node did not respond.
+    Incomplete(String),
     /// Standard output was closed, for example by `head`.
     OutputClosed,
 }
@@ -28,7 +28,7 @@ impl CommandError {
         let exit = match self {
             Self::Failed(_) => Exit::Failed,
             Self::Usage(_) => Exit::Usage,
-            Self::Unreachable(_) => Exit::Incomplete,
+            Self::Incomplete(_) => Exit::Incomplete,
             Self::OutputClosed => Exit::Success,
         };
         exit.code()
@@ -38,7 +38,7 @@ impl CommandError {
 impl fmt::Display for CommandError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Usage(text) | Self::Failed(text) | Self::Unreachable(text) => f.write_str(text),
+            Self::Usage(text) | Self::Failed(text) | Self::Incomplete(text) => f.write_str(text),
             Self::OutputClosed => Ok(()),
         }
     }
@@ -58,12 +58,6 @@ impl From<ClientError> for CommandError {
             let retryable = if failure.retryable { ", retryable" } else { "" };
             text.push_str(&format!(" [code={code}{retryable}]"));
         }
-        match error {
-            ClientError::Unreachable { .. } | ClientError::TimedOut { .. } => {
-                Self::Unreachable(text)
-            }
-            _ if error.code() == Some(ErrorCode::NotReady) => Self::Unreachable(text),
-            _ => Self::Failed(text),
-        }
+        if error.is_outcome_unknown() { Self::Incomplete(text) } else { Self::Failed(text) }
     }
 }

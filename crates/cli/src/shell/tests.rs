@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_rpc::api::FlowId;
-use quorate_rpc::{Client, Method};
+use quorate_rpc::{Client, ClientError, ErrorCode, Method, RpcError};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
@@ -259,6 +259,31 @@ async fn run_lists_all_documented_operations() {
     assert!(named.contains("partyFromKey"), "{named:?}");
     for name in named {
         assert!(listed.contains(&name), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn client_id_may_look_like_a_flow_id() {
+    let instance = Instance::start(&FakeDatabase::new());
+    let mut shell = session(&instance, "ops").await;
+    let id = "4f2b8c1e-5a47-4d09-9b6e-0c7d1a2e4f55";
+    let start = format!("flow start --no-wait --client-id {id} test.Hold");
+    let handle = run_ok(&mut shell, &start).await;
+    let status = run_ok(&mut shell, &format!("flow status {id}")).await;
+    assert_eq!(status["flowId"], handle["flowId"]);
+}
+
+#[test]
+fn unknown_outcome_does_not_exit_like_a_failure() {
+    let rejected = |code| ClientError::Rejected { method: "startFlow", error: RpcError::new(code, "") };
+    let flow_id = FlowId::from_bytes([1; 16]);
+    for (error, code) in [
+        (ClientError::OutcomeUnknown { method: "startFlow", reason: String::new() }, 3),
+        (ClientError::FlowReplaced { flow_id, other: FlowId::from_bytes([2; 16]) }, 3),
+        (rejected(ErrorCode::OutcomeUnknown), 3),
+        (rejected(ErrorCode::Conflict), 1),
+    ] {
+        assert_eq!(CommandError::from(error.clone()).exit_code(), code, "{error}");
     }
 }
 

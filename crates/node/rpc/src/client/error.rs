@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::OptionsError;
-use crate::api::{FlowFailure, FlowId, FlowState};
+use crate::api::{FailureKind, FlowFailure, FlowId, FlowState};
 use crate::error::{ErrorCode, RpcError};
 use crate::wire::WireError;
 
@@ -110,6 +110,27 @@ impl ClientError {
             Self::Rejected { error, .. } => error.retryable,
             Self::Unreachable { .. } | Self::TimedOut { .. } => true,
             _ => false,
+        }
+    }
+
+    /// Returns whether the call or the flow may have taken effect despite this error. Repeat a flow's
+    /// start only with the same client id then.
+    pub fn is_outcome_unknown(&self) -> bool {
+        match self {
+            Self::Options(_) => false,
+            Self::Unreachable { .. }
+            | Self::TimedOut { .. }
+            | Self::OutcomeUnknown { .. }
+            | Self::FlowReplaced { .. }
+            | Self::InvalidResponse { .. } => true,
+            // An instance that is stopping or slow may already have committed the call.
+            Self::Rejected { error, .. } => matches!(
+                error.code,
+                ErrorCode::OutcomeUnknown | ErrorCode::NotReady | ErrorCode::TimedOut
+            ),
+            Self::FlowFailed { failure, .. } => {
+                failure.as_ref().is_none_or(|it| it.kind == FailureKind::OutcomeUnknown)
+            }
         }
     }
 
