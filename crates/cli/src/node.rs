@@ -172,6 +172,8 @@ enum Command {
     /// Exits with code 1 if one of them fails, and with code 3 if nothing could be checked
     Ping(ping::Arguments),
     /// Back up the database, configuration, keys and network files of a running or stopped node
+    ///
+    /// Exits with code 3 if the backup was written, but the database is quarantined or has lost commits
     Backup(backup::BackupArguments),
     /// Load a backup into a stopped node. Afterwards, run `recover`
     ///

@@ -11,9 +11,11 @@ use quorate_flow::App;
 use quorate_node_admin::backup::{self, Backup, RestoreOptions};
 use quorate_node_config::NodeConfiguration;
 use quorate_runtime::Clock;
+use quorate_runtime::tasks::error_chain;
 
 use super::apps;
 use super::configuration::NodeLocation;
+use super::recover::exit_code;
 
 #[derive(Args)]
 pub(super) struct BackupArguments {
@@ -84,7 +86,12 @@ pub(super) async fn back_up(
         show!("Keys in an HSM are NOT included. Back them up with the HSM's tools.");
     }
     show!("The backup contains private keys and passwords. Store it securely, on another host.");
-    Ok(ExitCode::SUCCESS)
+    let loss = backup::suspected_loss(configuration).await;
+    let doubt = loss.unwrap_or_else(|error| Some(error_chain(&error)));
+    if let Some(reason) = &doubt {
+        show!("WARNING: this backup may lack transactions, so keep the earlier ones: {reason}");
+    }
+    Ok(exit_code(doubt.is_none()))
 }
 
 /// `load` reads the node's configuration, which may first have to be copied from the backup.

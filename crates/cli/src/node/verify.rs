@@ -25,10 +25,10 @@ pub(super) async fn run(options: NodeOptions) -> Result<ExitCode> {
         show!("Known forgeries, whose outputs are unspendable: {}", report.known_forgeries.count);
         print_examples(&report.known_forgeries, ToString::to_string);
     }
-    if report.is_quarantined {
+    if let Some(reason) = &report.suspected_loss {
         show!(
-            "NOT VERIFIED: the database is quarantined and may lack transactions; `quorate node \
-             recover --dry-run` lists them"
+            "NOT VERIFIED: the database is or will be quarantined, and may lack transactions: \
+             {reason}. `quorate node recover --dry-run` lists them"
         );
     }
     if report.awaits_backfill {

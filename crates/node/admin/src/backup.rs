@@ -21,7 +21,7 @@ use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use quorate_node::{IDENTITY_SETTING, NOTARY_SETTING};
+use quorate_node::{IDENTITY_SETTING, NODE_MARK, NOTARY_MARK, NOTARY_SETTING};
 use quorate_node_config::NodeConfiguration;
 use quorate_runtime::Clock;
 use quorate_storage::{DatabaseUrl, Options, Store};
@@ -101,6 +101,28 @@ pub async fn back_up(
     let _ = partial.keep();
     manifest::sync_directory(parent).on_file(parent)?;
     Ok(manifest)
+}
+
+/// Returns why a backup of the node may lack transactions: one of its databases is quarantined, or lacks
+/// a commit of its high-water mark.
+///
+/// # Errors
+/// Returns an error if a database or a mark cannot be read.
+pub async fn suspected_loss(
+    configuration: &NodeConfiguration,
+) -> Result<Option<String>, BackupError> {
+    let own = (configuration.database.store_options(), NODE_MARK);
+    let shared = configuration.notary.as_ref().and_then(|it| it.shared_database.as_ref());
+    let shared = shared.map(|it| (it.shared_store_options(), NOTARY_MARK));
+    for (options, mark) in [own].into_iter().chain(shared) {
+        let store = Store::connect(options, Vec::new()).await?;
+        let loss = store.suspected_loss(&configuration.base_directory.join(mark)).await;
+        store.close().await;
+        if let Some(reason) = loss? {
+            return Ok(Some(reason));
+        }
+    }
+    Ok(None)
 }
 
 /// Dumps a database to the file `name` in `root`. The database's `setting` must name `owner`.

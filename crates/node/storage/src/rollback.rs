@@ -20,7 +20,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -56,6 +56,10 @@ impl<'a> Source<'a> {
             Self::Writer => "the instance that was writing to it",
             Self::Witness(description) => description,
         }
+    }
+
+    fn explain(self, rollback: &Rollback) -> String {
+        format!("according to {}, {rollback}", self.description())
     }
 
     fn cause(self, rollback: &Rollback) -> QuarantineCause {
@@ -362,6 +366,19 @@ impl Store {
         rows.await?.pop().map_or(Ok(None), |row| row.opt_text(0))
     }
 
+    /// Returns the reason why the database is quarantined, or why an instance with the high-water mark
+    /// at `mark` would quarantine it. Unlike [`verify`](Self::verify), this changes nothing.
+    pub async fn suspected_loss(&self, mark: &Path) -> Result<Option<String>, Error> {
+        // The mark comes first, because a running instance may raise it past what the query sees.
+        let mark = Mark::open(mark.to_owned(), true).await?.frontier();
+        let mut connection = self.database().control().await?;
+        let Some(inspection) = self.inspect(&mut connection, &mark).await? else {
+            return Ok(Some(Rollback::Replaced.to_string()));
+        };
+        let loss = inspection.loss.map(|loss| Source::Mark.explain(&loss.rollback));
+        Ok(inspection.quarantine.or(loss))
+    }
+
     /// Returns the cause that belongs to the reason in [`Self::quarantine_status`], or `None` if the
     /// database is not quarantined.
     pub async fn quarantine_cause(&self) -> Result<Option<QuarantineCause>, Error> {
@@ -430,7 +447,7 @@ impl Store {
                 None => Ok(inspection),
             };
         };
-        let reason = format!("according to {}, {rollback}", source.description());
+        let reason = source.explain(rollback);
         let cause = source.cause(rollback) as i64;
         // A recovery may have voided the evidence since the inspection. The flag is also not set
         // in a database with another id that has been used and does not name this owner.

@@ -10,7 +10,7 @@ use quorate_flow::{Found, StatesToRecord};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, Timestamp, TransactionState, TxId};
 use quorate_node::restore::{self, RecoveryError};
-use quorate_node::{Findings, LEASE_RESOURCE, NodeOptions, OfflineNode};
+use quorate_node::{Findings, LEASE_RESOURCE, NODE_MARK, NodeOptions, OfflineNode};
 use quorate_node_flow_runner::forgeries::Forgeries;
 use quorate_node_flow_runner::notary_status::ask_notary;
 use quorate_runtime::tasks::error_chain;
@@ -51,8 +51,9 @@ pub struct VerificationReport {
     pub known_forgeries: Examples<TxId>,
     /// Whether the indexes and the applications' tables were skipped, because a backfill is pending.
     pub awaits_backfill: bool,
-    /// Whether the database is quarantined, so that it may lack whole transactions.
-    pub is_quarantined: bool,
+    /// Why the database may lack whole transactions: it is quarantined, or lacks a commit of the
+    /// high-water mark.
+    pub suspected_loss: Option<String>,
     /// The number of vault states that were checked, including consumed ones.
     pub states: u64,
     /// The node's states that a notary conflict or a recovery has marked as consumed, by transactions
@@ -73,7 +74,7 @@ impl VerificationReport {
             && self.spent_elsewhere.count == 0
             && self.silent_notaries.is_empty()
             && !self.awaits_backfill
-            && !self.is_quarantined
+            && self.suspected_loss.is_none()
     }
 }
 
@@ -98,7 +99,8 @@ pub async fn verify_ledger(
         let mut verification =
             Verification { ledger, store, acknowledged_position, throttle, report };
         let (transactions, states) = store.ledger_size().await?;
-        verification.report.is_quarantined = store.quarantine_status().await?.is_some();
+        let mark = node.prepared.configuration.base_directory.join(NODE_MARK);
+        verification.report.suspected_loss = store.suspected_loss(&mark).await?;
         verification.report.archived = store.count_archived().await?;
         verification.report.awaits_backfill = match Box::pin(migrate::check_backfilled(store)).await
         {

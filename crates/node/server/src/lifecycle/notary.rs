@@ -35,7 +35,7 @@ use crate::error::NodeError;
 pub const NOTARY_SETTING: &str = "notary";
 
 /// The high-water mark of the notary workers' shared database, in the base directory.
-pub(crate) const NOTARY_MARK: &str = "notary-high-water-mark";
+pub const NOTARY_MARK: &str = "notary-high-water-mark";
 
 /// How long a worker waits while another worker migrates the shared database.
 const MIGRATION_LOCK_TIMEOUT: Duration = Duration::from_secs(30);

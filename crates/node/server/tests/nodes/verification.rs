@@ -1,6 +1,8 @@
 //! Tests `quorate node verify`.
 
 use quorate_ledger::HashedTxId;
+use quorate_node::NODE_MARK;
+use quorate_node_admin::backup;
 use quorate_node_admin::recovery::{VerificationReport, verify_ledger};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
@@ -49,6 +51,27 @@ async fn running_payments_are_no_fault() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn older_copy_of_the_database_is_not_reported_as_intact() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    a.stop().await;
+    let older = back_up(&world, "PartyA");
+    let a = world.start("PartyA").await;
+    issue(&a.client().await, "5").await;
+    a.stop().await;
+    let base = world.directory("PartyA");
+    let configuration = load_configuration(&base);
+    assert_eq!(backup::suspected_loss(&configuration).await.unwrap(), None);
+
+    std::fs::copy(base.join(NODE_MARK), older.path().join(NODE_MARK)).unwrap();
+    put_back(&world, "PartyA", &older);
+    let reason = backup::suspected_loss(&configuration).await.unwrap();
+    assert_contains(&reason.unwrap(), "high-water mark");
+    assert!(!verify(&world, "PartyA").await.is_complete());
+    notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn each_kind_of_damage_is_found() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
@@ -64,7 +87,7 @@ async fn each_kind_of_damage_is_found() {
     let intact = back_up(&world, "PartyA");
     edit_database(&world, "PartyA", "UPDATE database_state SET quarantine = 'lost'").await;
     let report = verify(&world, "PartyA").await;
-    assert!(report.is_quarantined && !report.is_complete(), "{report:?}");
+    assert!(report.suspected_loss.is_some() && !report.is_complete(), "{report:?}");
     put_back(&world, "PartyA", &intact);
 
     let delete_payment = ["transactions", "vault_states", "cash_states"]

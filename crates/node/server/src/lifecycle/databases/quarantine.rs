@@ -20,7 +20,7 @@ use crate::lifecycle::notary::NOTARY_MARK;
 use crate::lifecycle::prepared::{IDENTITY_SETTING, PreparedNode};
 
 /// The high-water mark of the node's own database, in the base directory.
-const NODE_MARK: &str = "high-water-mark";
+pub const NODE_MARK: &str = "high-water-mark";
 
 /// The setting with the number and the signing key of the node's key succession at its last recovery.
 const SIGNING_KEY_SETTING: &str = "signingKey";
