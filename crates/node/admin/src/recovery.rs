@@ -420,7 +420,7 @@ pub async fn recover_node(
 
 fn quarantine_reason(options: &RecoveryOptions) -> &'static str {
     match options.fetch_only {
-        true => "`quorate node recover --fetch-only` is running or was interrupted",
+        true => quorate_node::FETCH_ONLY_REASON,
         false => "`quorate node recover` is running or was interrupted",
     }
 }

@@ -49,7 +49,7 @@ pub use commands::offline::OfflineNode;
 pub use commands::restore::{RecoveryError, mark_restored};
 pub use commands::{acknowledge, restore};
 pub use databases::connections::wait_for_databases;
-pub use databases::quarantine::NODE_MARK;
+pub use databases::quarantine::{FETCH_ONLY_REASON, NODE_MARK};
 pub use databases::seal;
 pub use databases::spent_states::SpentStates;
 pub use instance::{LogConnector, Node, NodeOptions, write_node_info};

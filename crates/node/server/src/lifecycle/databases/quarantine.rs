@@ -28,6 +28,10 @@ const SIGNING_KEY_SETTING: &str = "signingKey";
 const NEW_KEY_REASON: &str = "the node has a new identity key, so the witnesses under its old key can \
     no longer show a rollback, and a thief may have spent its states";
 
+/// The reason of the quarantine during `quorate node recover --fetch-only`.
+pub const FETCH_ONLY_REASON: &str =
+    "`quorate node recover --fetch-only` is running or was interrupted";
+
 /// How often the high-water marks are synced to disk.
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -52,6 +56,17 @@ enum KeyStatus {
     /// No known key succession has granted it. The instance may have a request that was superseded.
     NotGranted,
     New,
+}
+
+/// Returns the remedy for a quarantine with `reason`, given the `usual` one for its database.
+pub(crate) fn remedy_for(reason: &str, usual: &'static str) -> &'static str {
+    match reason {
+        FETCH_ONLY_REASON => {
+            "wait for that command, or run it again. Without --fetch-only, it would end the \
+             unfinished flows"
+        }
+        _ => usual,
+    }
 }
 
 impl PreparedNode {
@@ -257,8 +272,8 @@ impl PreparedNode {
                     Database::Own => "the database",
                     Database::SharedNotary => "the notary workers' shared database",
                 },
+                remedy: remedy_for(&reason, self.quarantine_remedy(database)),
                 reason,
-                remedy: self.quarantine_remedy(database),
             },
             (StoreError::OtherOwner { database, ours }, Database::Own) => {
                 NodeError::IdentityMismatch { database, ours }

@@ -13,7 +13,7 @@ use quorate_rpc::api::{
     DatabaseOverview, NodeHealth, NodeOverview, NodeWarning, NotaryWorker, Reachability, is_running,
 };
 
-use crate::lifecycle::databases::quarantine::Database;
+use crate::lifecycle::databases::quarantine::{Database, remedy_for};
 use crate::lifecycle::prepared::PreparedNode;
 use crate::lifecycle::rpc_tls;
 
@@ -151,11 +151,11 @@ fn warning(code: &str, critical: bool, message: String, remedy: &str) -> NodeWar
     NodeWarning { code: code.to_owned(), critical, message, remedy: remedy.to_owned() }
 }
 
-fn database_warning(database: &DatabaseOverview, quarantine_remedy: &str) -> Option<NodeWarning> {
+fn database_warning(database: &DatabaseOverview, usual_remedy: &'static str) -> Option<NodeWarning> {
     let url = &database.url;
     if let Some(reason) = &database.quarantine {
         let message = format!("The database {url} is quarantined: {reason}.");
-        let remedy = format!("To end the quarantine: {quarantine_remedy}.");
+        let remedy = format!("To end the quarantine: {}.", remedy_for(reason, usual_remedy));
         Some(warning("quarantine", true, message, &remedy))
     } else if let Some(failure) = &database.failure {
         let message = format!("This instance cannot read {url}: {failure}.");
