@@ -82,8 +82,8 @@ enum Command {
         stolen_key: bool,
         #[command(flatten)]
         timeout: MemberTimeout,
-        /// The directory to write the history to
-        #[arg(value_name = "DIR")]
+        /// A new or empty directory to write the history to
+        #[arg(long = "to", value_name = "DIR")]
         output: PathBuf,
     },
     /// Back up or restore a worker of a notary cluster: create, verify or restore a snapshot

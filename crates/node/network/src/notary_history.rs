@@ -96,6 +96,22 @@ pub struct Export {
 }
 
 impl Export {
+    /// Creates `directory` for an export. It may hold an earlier export, but nothing else,
+    /// because the operator will give it to another organisation.
+    pub fn prepare(directory: &Path) -> io::Result<()> {
+        quorate_atomic_file::create_dir_all(directory)?;
+        for entry in fs::read_dir(directory)? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            let is_temporary =
+                name.starts_with('.') && name.ends_with(quorate_atomic_file::TEMPORARY_SUFFIX);
+            if !(name == INDEX_FILE || is_temporary || name.parse::<SecureHash>().is_ok()) {
+                let problem = format!("it contains {name}; choose a new or empty directory");
+                return Err(io::Error::new(io::ErrorKind::DirectoryNotEmpty, problem));
+            }
+        }
+        Ok(())
+    }
+
     /// Completes an export whose pages [`write_part`] has written to `directory`, and opens it.
     pub fn finish(directory: &Path, index: &Index) -> Result<Self> {
         write_file(directory, INDEX_FILE, &index.encode())?;

@@ -173,7 +173,7 @@ pub async fn retire(
         if !accepted.abandon_vault && !vault.states.is_empty() {
             return Err(RetirementError::VaultNotEmpty);
         }
-        quorate_atomic_file::create_dir_all(output)
+        Export::prepare(output)
             .and_then(|()| tempfile::tempfile_in(output))
             .map_err(|error| RetirementError::Write(output.to_owned(), error))?;
         // The map may grow from now on, so the comparison asks at least these members.

@@ -529,3 +529,14 @@ async fn thief_neither_blocks_the_retirement_nor_enters_the_history(
     }
     a.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn history_is_not_written_beside_private_keys() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let notary = world.start("Notary").await;
+    let base = world.directory("Notary");
+    let run = async |node| notary::retire(node, &base, WITHOUT_MEMBERS, &|_, _, _| {}).await;
+    let refused = command(&world, "Notary", run).await.unwrap_err();
+    assert!(matches!(refused, RetirementError::Write(..)), "{refused}");
+    notary.stop().await;
+}
