@@ -1,6 +1,7 @@
 //! The exit codes of all commands.
 
 use std::error::Error;
+use std::fmt;
 use std::process::ExitCode;
 
 use quorate_node::NodeError;
@@ -38,6 +39,18 @@ impl Exit {
         if causes.any(is_configuration_error) { Self::Misconfigured } else { self }
     }
 }
+
+/// A mistake in the command line that the parser cannot detect.
+#[derive(Debug)]
+pub(crate) struct UsageError(pub(crate) &'static str);
+
+impl fmt::Display for UsageError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0)
+    }
+}
+
+impl Error for UsageError {}
 
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {

@@ -224,6 +224,16 @@ struct ChangePasswordArguments {
 pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let Arguments { location, on_unknown_config_keys, command } = arguments;
     let load = || location.load_configuration(on_unknown_config_keys.unwrap_or_default());
+    if matches!(
+        command,
+        Command::List { store: Some(_), .. }
+            | Command::Generate(Generate::Fabric(_))
+            | Command::Import(_)
+            | Command::Export(_)
+            | Command::ChangePassword(_)
+    ) {
+        location.expect_unused()?;
+    }
     match command {
         Command::List { store: Some(store), password_file: Some(password_file), json } => {
             let store = StoreArguments { store, password_file }.read()?;

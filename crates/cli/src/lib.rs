@@ -11,7 +11,7 @@
 //! `build.rs` embeds the files that `quorate app new` writes: `template/`, `examples/starter`,
 //! `Cargo.lock`, and the source of the crates that applications import.
 
-#![allow(clippy::print_stdout, clippy::print_stderr)]
+#![allow(clippy::print_stderr)]
 
 /// Prints a line and ignores write errors, so that a closed standard output does not cause a panic.
 macro_rules! show {
@@ -53,6 +53,7 @@ use quorate_identity::UnixTime;
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
 
+use exit::{Exit, UsageError};
 use node::{database, explain, notary};
 use spellings::Translation;
 
@@ -188,7 +189,8 @@ pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
     });
     result.unwrap_or_else(|error| {
         eprintln!("quorate: {}", error_chain(error.as_ref()));
-        exit::Exit::Failed.unless_misconfigured(error.as_ref()).into()
+        let exit = if error.is::<UsageError>() { Exit::Usage } else { Exit::Failed };
+        exit.unless_misconfigured(error.as_ref()).into()
     })
 }
 
@@ -209,6 +211,11 @@ fn print_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
 
 fn exit_code(succeeded: bool) -> ExitCode {
     if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Parses an option in seconds, from `min` on. The maximum keeps a deadline from overflowing.
+fn seconds(min: u64) -> clap::builder::RangedU64ValueParser {
+    clap::value_parser!(u64).range(min..=u32::MAX.into())
 }
 
 fn now() -> UnixTime {

@@ -45,6 +45,7 @@ use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, in_use};
 use quorate_storage::{Error as StoreError, SchemaError};
 
 use self::configuration::NodeLocation;
+use crate::exit::{Exit, UsageError};
 use crate::service::{self, print_banner, stop_on_signals};
 
 /// Timeout for stopping the tasks that run alongside the node, such as the operations endpoint.
@@ -234,6 +235,9 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
         let served = serve(arguments, configuration, apps).await;
         return Ok(served.unwrap_or_else(|error| report_failure(&error, explain::classify(&error))));
     };
+    if arguments.readonly_mode || arguments.pause_all_flows {
+        bail!(UsageError("--readonly-mode and --pause-all-flows apply only to running the node"));
+    }
     match command {
         Command::ValidateConfiguration => {
             let configuration = load()?;

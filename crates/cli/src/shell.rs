@@ -91,6 +91,7 @@ pub(crate) struct ConnectionArgs {
 
     /// Timeout in seconds for connecting and for each response
     #[arg(long, default_value_t = 30)]
+    #[arg(value_parser = crate::seconds(0))]
     timeout: u64,
 }
 
@@ -106,6 +107,7 @@ pub(crate) struct ShellArgs {
 
     /// Timeout in seconds for the result of a flow
     #[arg(long, default_value_t = 300)]
+    #[arg(value_parser = crate::seconds(0))]
     flow_timeout: u64,
 
     /// Continue a script after a command fails. The shell still exits with the highest code of

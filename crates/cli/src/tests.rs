@@ -35,7 +35,6 @@ fn count_runnable(command: &Command) -> usize {
 #[test]
 fn number_of_commands_is_limited() {
     let count = count_runnable(&parser());
-    println!("{count} commands");
     assert!(count <= MAX_COMMANDS, "there are {count} commands; merge those that overlap");
 }
 

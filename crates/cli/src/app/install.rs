@@ -37,6 +37,7 @@ pub(super) struct Arguments {
     directories: Vec<PathBuf>,
     /// Seconds to wait for each running node
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
+    #[arg(value_parser = crate::seconds(0))]
     timeout: u64,
 }
 

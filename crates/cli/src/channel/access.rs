@@ -21,8 +21,6 @@ const ALPN_HTTP2: &[u8] = b"h2";
 pub(super) const EXPIRED: &str = "certificate has expired or is not yet valid";
 /// The error text that Go and Quorate use for a certificate from an untrusted CA.
 pub(super) const UNKNOWN_CA: &str = "certificate signed by unknown authority";
-/// The maximum value of `--timeout` (30 days).
-const MAX_TIMEOUT_SECONDS: u64 = 30 * 24 * 3600;
 
 #[derive(Args, Clone)]
 pub(super) struct ChannelAccess {
@@ -53,10 +51,10 @@ pub(super) struct ChannelAccess {
     /// Verify the orderers' TLS certificates as of this many seconds ago, to accept expired
     /// certificates
     #[arg(long, visible_alias = "tlsHandshakeTimeShift", default_value_t = 0)]
+    #[arg(value_parser = crate::seconds(0))]
     tls_handshake_time_shift: u64,
     /// Timeout in seconds for an orderer's response, and for --wait
-    #[arg(long, default_value_t = 30)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_TIMEOUT_SECONDS))]
+    #[arg(long, default_value_t = 30, value_parser = crate::seconds(1))]
     timeout: u64,
 }
 

@@ -62,9 +62,11 @@ pub(super) struct AdminArgs {
     /// Verify the orderer's TLS certificate as of this many seconds ago, to accept an expired
     /// certificate
     #[arg(long, default_value_t = 0)]
+    #[arg(value_parser = crate::seconds(0))]
     tls_handshake_time_shift: u64,
     /// Timeout in seconds for the orderer's response
     #[arg(long, default_value_t = 30)]
+    #[arg(value_parser = crate::seconds(0))]
     timeout: u64,
     /// Print the orderer's response as JSON
     #[arg(long)]

@@ -54,6 +54,6 @@ fn print_warnings(config: &Path, warnings: &[String]) {
 
 fn print_dirs<'a>(root: &Path, dirs: impl Iterator<Item = &'a Path>) {
     for dir in dirs {
-        println!("{}", root.join(dir).display());
+        show!("{}", root.join(dir).display());
     }
 }

@@ -44,17 +44,17 @@ pub(super) fn run(arguments: &Arguments, base_directory: &Path) -> Result<()> {
     identity.save(&key_store, &password)?;
     quorate_atomic_file::create_new(&trust, identity.certificates_pem().as_bytes(), 0o666)
         .with_context(|| format!("cannot create the trust file {}", trust.display()))?;
-    println!("RPC server key store         : {}", key_store.display());
-    println!("Trust file for clients       : {}", trust.display());
-    println!("Clients connect with         : quorate shell --tls-trust {TRUST_FILE} …");
-    println!("Add this to node.conf, and fill in the key store password:");
-    println!();
-    println!("rpcSettings {{");
-    println!("    useSsl = true");
-    println!("    ssl {{");
-    println!("        keyStorePath = \"{KEY_STORE}\"");
-    println!("        keyStorePassword = \"…\"");
-    println!("    }}");
-    println!("}}");
+    show!("RPC server key store         : {}", key_store.display());
+    show!("Trust file for clients       : {}", trust.display());
+    show!("Clients connect with         : quorate shell --tls-trust {TRUST_FILE} …");
+    show!("Add this to node.conf, and fill in the key store password:");
+    show!();
+    show!("rpcSettings {{");
+    show!("    useSsl = true");
+    show!("    ssl {{");
+    show!("        keyStorePath = \"{KEY_STORE}\"");
+    show!("        keyStorePassword = \"…\"");
+    show!("    }}");
+    show!("}}");
     Ok(())
 }

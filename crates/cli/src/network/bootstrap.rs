@@ -78,7 +78,7 @@ pub(super) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
         load: crate::node::configuration::load_options(),
     };
     let report = bootstrap(&options, &Clock::system(), &Entropy::system())?;
-    println!("{report}");
+    show!("{report}");
     crate::node::notary::initialise_new(&report, &apps).await?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,9 +1,9 @@
 //! Finds and loads a node's configuration, for every command that needs it.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use clap::Args;
 use quorate_identity::obfuscation::ObfuscationKey;
 use quorate_node_config::{FILE_NAME, LoadOptions, NodeConfiguration};
@@ -12,6 +12,7 @@ use quorate_runtime::host;
 use zeroize::Zeroizing;
 
 use super::apps;
+use crate::exit::UsageError;
 use crate::service::{PASSPHRASE_VARIABLE, RESERVED_VARIABLES, SEED_VARIABLE};
 
 /// Options that locate and load a node's configuration.
@@ -53,6 +54,23 @@ impl NodeLocation {
     /// Returns the canonical path of the base directory, which must exist.
     pub(crate) fn base_dir(&self) -> Result<PathBuf> {
         crate::canonical_base_directory(&self.base_directory)
+    }
+
+    /// Like [`Self::base_dir`], for a command that reaches the running instance through its directory.
+    /// Ignoring `-f` would let the command act on another node than the one that the file describes.
+    pub(crate) fn instance_dir(&self) -> Result<PathBuf> {
+        if self.config_file.is_some() {
+            bail!(UsageError("this command reads no configuration file; select the node with -b"));
+        }
+        self.base_dir()
+    }
+
+    /// Refuses `-b` and `-f`, for a command that does not act on a node.
+    pub(crate) fn expect_unused(&self) -> Result<()> {
+        if self.config_file.is_some() || self.base_directory != Path::new(".") {
+            bail!(UsageError("this command does not act on a node, so it takes neither -b nor -f"));
+        }
+        Ok(())
     }
 
     /// Loads and validates the node's configuration.

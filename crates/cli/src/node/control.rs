@@ -28,7 +28,7 @@ pub(super) async fn stop(
     location: &NodeLocation,
     timeout_seconds: Option<u32>,
 ) -> Result<ExitCode> {
-    let base_directory = location.base_dir()?;
+    let base_directory = location.instance_dir()?;
     let node = ControlClient::new(&base_directory);
     let started = Instant::now();
     let process = match query_node(node.stop(timeout_seconds), CONTROL_TIMEOUT).await {
@@ -100,7 +100,7 @@ pub(super) async fn change_role(
     location: &NodeLocation,
     change: impl AsyncFnOnce(&ControlClient) -> Result<String, ControlError>,
 ) -> Result<ExitCode> {
-    let node = ControlClient::new(&location.base_dir()?);
+    let node = ControlClient::new(&location.instance_dir()?);
     let outcome = query_node(change(&node), CONTROL_TIMEOUT).await?;
     show_report(&node).await?;
     Ok(show_outcome(outcome))
@@ -111,13 +111,13 @@ pub(super) async fn change(
     location: &NodeLocation,
     change: impl AsyncFnOnce(&ControlClient) -> Result<String, ControlError>,
 ) -> Result<ExitCode> {
-    let node = ControlClient::new(&location.base_dir()?);
+    let node = ControlClient::new(&location.instance_dir()?);
     Ok(show_outcome(query_node(change(&node), CONTROL_TIMEOUT).await?))
 }
 
 /// Prints the running instance's report and, if it can read its database, all instances.
 pub(super) async fn status(location: &NodeLocation, json: bool) -> Result<ExitCode> {
-    let node = ControlClient::new(&location.base_dir()?);
+    let node = ControlClient::new(&location.instance_dir()?);
     if json {
         let response = query_node(node.report(), CONTROL_TIMEOUT).await??;
         let instances = query_node(node.instances(), CONTROL_TIMEOUT).await?;

@@ -162,7 +162,7 @@ async fn run_with_store(
             if script.is_empty() {
                 eprintln!("No migrations are pending in {}.", store.name());
             } else {
-                print!("{script}");
+                crate::print(&script)?;
             }
         }
         Command::Migrate { take_over, .. } => {

@@ -124,6 +124,7 @@ enum Command {
 struct MemberTimeout {
     /// Time after which a member is asked for no further page. What it has returned is kept
     #[arg(long, value_name = "SECONDS", default_value_t = notary::DEFAULT_MEMBER_TIMEOUT.as_secs())]
+    #[arg(value_parser = crate::seconds(0))]
     member_timeout: u64,
 }
 
@@ -138,6 +139,7 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
         AnyCommand::Status { json } => return status::run(&arguments.location, json).await,
         AnyCommand::Node(command) => command,
         AnyCommand::Cluster(command) => {
+            arguments.location.expect_unused()?;
             return cluster::run(command, arguments.location.dev_mode).await;
         }
     };

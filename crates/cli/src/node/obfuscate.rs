@@ -15,7 +15,7 @@ use crate::service::{PASSPHRASE_VARIABLE, SEED_VARIABLE};
 pub(super) struct Arguments {
     /// Configuration file [default: node.conf in the base directory]
     file: Option<PathBuf>,
-    /// Write the result to this file, or overwrite the input file if no value is given
+    /// Write the result to this new file, or overwrite the input file if no value is given
     #[arg(short, long, num_args = 0..=1)]
     write: Option<Option<PathBuf>>,
 }
@@ -35,13 +35,20 @@ pub(super) fn run(arguments: Arguments, location: &NodeLocation) -> Result<ExitC
     );
     let (obfuscated, count) = key.obfuscate(&text).with_context(|| file.display().to_string())?;
     let Some(target) = &arguments.write else {
-        print!("{obfuscated}");
+        crate::print(&obfuscated)?;
         return Ok(ExitCode::SUCCESS);
     };
     let target = target.as_deref().unwrap_or(file);
+    // `-w FILE` is easily mistaken for "overwrite FILE with its own obfuscated text".
+    if target.canonicalize().is_ok_and(|existing| file.canonicalize().ok() != Some(existing)) {
+        bail!(
+            "{} exists; to obfuscate it in place, put its name before --write",
+            target.display()
+        );
+    }
     replace_file(file, target, &obfuscated)
         .with_context(|| format!("cannot write {}", target.display()))?;
-    println!("{count} value(s) obfuscated in {}", target.display());
+    show!("{count} value(s) obfuscated in {}", target.display());
     Ok(ExitCode::SUCCESS)
 }
 

@@ -63,6 +63,6 @@ fn to_json(result: &PingResult) -> serde_json::Value {
 }
 
 async fn request(arguments: Arguments, location: &NodeLocation) -> Result<Vec<PingResult>> {
-    let node = ControlClient::new(&location.base_dir()?);
+    let node = ControlClient::new(&location.instance_dir()?);
     Ok(query_node(node.ping(arguments.name, arguments.notary), CONTROL_TIMEOUT).await??)
 }

@@ -55,6 +55,7 @@ pub(super) struct Arguments {
         value_name = "SECONDS",
         default_value_t = RecoveryOptions::default().member_timeout.as_secs()
     )]
+    #[arg(value_parser = crate::seconds(0))]
     member_timeout: u64,
 }
 
