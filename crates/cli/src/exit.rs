@@ -5,6 +5,7 @@ use std::fmt;
 use std::process::ExitCode;
 
 use quorate_node::NodeError;
+use quorate_runtime::tasks::error_chain;
 
 /// The exit code of a command. Only `quorate node health` differs: it is a Nagios plugin. The codes
 /// from 69 on are those of `sysexits.h`.
@@ -30,6 +31,12 @@ pub(crate) enum Exit {
 impl Exit {
     pub(crate) const fn code(self) -> u8 {
         self as u8
+    }
+
+    /// Prints `error`, and returns the exit code as [`Self::unless_misconfigured`] does.
+    pub(crate) fn report(self, error: &(dyn Error + 'static)) -> ExitCode {
+        eprintln!("quorate: {}", error_chain(error));
+        self.unless_misconfigured(error).into()
     }
 
     /// Returns [`Self::Misconfigured`] if a configuration file has caused `error`, and otherwise

@@ -51,7 +51,6 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use quorate_flow::App;
 use quorate_identity::UnixTime;
 use quorate_runtime::Clock;
-use quorate_runtime::tasks::error_chain;
 
 use exit::{Exit, UsageError};
 use node::{database, explain, notary};
@@ -188,9 +187,8 @@ pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
         }
     });
     result.unwrap_or_else(|error| {
-        eprintln!("quorate: {}", error_chain(error.as_ref()));
         let exit = if error.is::<UsageError>() { Exit::Usage } else { Exit::Failed };
-        exit.unless_misconfigured(error.as_ref()).into()
+        exit.report(error.as_ref())
     })
 }
 

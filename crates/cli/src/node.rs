@@ -283,7 +283,10 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
         Command::Stop { timeout } => control::stop(location, timeout).await,
         Command::Recover(arguments) => recover::run(arguments, load()?, apps).await,
         Command::Verify { archive } if !archive.is_empty() => archive::verify(&archive).await,
-        Command::Verify { .. } => recover::with_node_options(load()?, apps, verify::run).await,
+        Command::Verify { .. } => {
+            let verified = recover::with_node_options(load()?, apps, verify::run).await;
+            Ok(verified.unwrap_or_else(|error| Exit::Incomplete.report(error.as_ref())))
+        }
         Command::Archive(arguments) => Box::pin(archive::run(arguments, load)).await,
         Command::Acknowledge { subject } => {
             let run = async |node| acknowledge::run(subject, node).await;

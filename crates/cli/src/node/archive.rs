@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::{Args, Subcommand};
 use indicatif::HumanBytes;
 use quorate_ledger::Timestamp;
-use quorate_node_archive::{Job, JobState, Task, VerifiedArchive};
+use quorate_node_archive::{ArchiveError, FileError, Job, JobState, Task, VerifiedArchive};
 use quorate_node_config::NodeConfiguration;
 use quorate_node_maintenance::{Period, ScheduledArchive};
 use quorate_storage::{DatabaseUrl, Store, migrate};
@@ -234,17 +234,24 @@ async fn report(store: &Store, job: &Job) -> Result<()> {
 }
 
 pub(super) async fn verify(files: &[PathBuf]) -> Result<ExitCode> {
+    let mut code = ExitCode::SUCCESS;
     for file in files {
         let progress = Progress::bytes();
         let on_progress = |done, total| {
             progress.update("Verifying", done, total);
             std::future::ready(())
         };
-        let verified = quorate_node_archive::verify(file, on_progress).await?;
+        let verified = quorate_node_archive::verify(file, on_progress).await;
         drop(progress);
-        print_file(&verified);
+        match verified {
+            Ok(verified) => print_file(&verified),
+            Err(error @ ArchiveError::File { source: FileError::Io(_), .. }) => {
+                code = Exit::Incomplete.report(&error);
+            }
+            Err(error) => return Err(error.into()),
+        }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(code)
 }
 
 fn print_kept(kept: u64, cutoff: Timestamp) {

@@ -13,6 +13,7 @@ use quorate_rpc::api::{InstanceReport, InstanceStatus};
 use quorate_rpc::control::{ControlClient, ControlError};
 
 use super::configuration::NodeLocation;
+use crate::exit::Exit;
 use crate::progress::Progress;
 
 /// Timeout for a control socket request. It exceeds the node's own timeouts for the requested
@@ -102,8 +103,10 @@ pub(super) async fn change_role(
 ) -> Result<ExitCode> {
     let node = ControlClient::new(&location.instance_dir()?);
     let outcome = query_node(change(&node), CONTROL_TIMEOUT).await?;
-    show_report(&node).await?;
-    Ok(show_outcome(outcome))
+    let report = show_report(&node).await?;
+    let is_unavailable = outcome.is_ok() && report.no_active_instance_notice().is_some();
+    let code = show_outcome(outcome);
+    Ok(if is_unavailable { Exit::Incomplete.into() } else { code })
 }
 
 /// Makes a change that concerns any instance of the node, and prints only the outcome.
@@ -138,7 +141,7 @@ pub(super) async fn status(location: &NodeLocation, json: bool) -> Result<ExitCo
     Ok(ExitCode::SUCCESS)
 }
 
-async fn show_report(node: &ControlClient) -> Result<()> {
+async fn show_report(node: &ControlClient) -> Result<InstanceReport> {
     let response = query_node(node.report(), CONTROL_TIMEOUT).await??;
     show!("role: {}", response.role);
     if let Some(report) = response.report.as_object() {
@@ -146,7 +149,7 @@ async fn show_report(node: &ControlClient) -> Result<()> {
             show!("{name}: {}", value.to_string().trim_matches('"'));
         }
     }
-    Ok(())
+    Ok(response)
 }
 
 fn show_outcome(outcome: RpcResult<String>) -> ExitCode {
@@ -194,7 +197,8 @@ pub(super) async fn query_node<T>(
         Ok(Err(ControlError::Node(error))) => Ok(Err(error)),
         Ok(Err(unreachable)) => Err(unreachable.into()),
         Err(_) => bail!(
-            "the node did not respond within {} s: it is suspended or hung",
+            "the node did not respond within {} s: it is suspended or hung, and may still \
+             execute the request when it resumes",
             timeout.as_secs()
         ),
     }

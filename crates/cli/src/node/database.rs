@@ -469,6 +469,15 @@ async fn open_store(arguments: &Arguments, apps: Vec<Arc<dyn App>>) -> Result<(S
     let configuration = load_configuration(arguments)?;
     let database = select_database(&configuration, arguments.mode)?;
     let mut options = database.store_options();
+    if matches!(arguments.command, Command::SpentStates { .. })
+        && configuration.notary_ordering().is_none()
+        && !configuration.holds_spent_states(&options)
+    {
+        bail!(
+            "this database has no record of spent states; run the command on a notary, with \
+             --mode JPA_NOTARY if its workers share a database"
+        );
+    }
     if let Some(user) = &arguments.db_admin_user {
         if database.url.engine() == Engine::Sqlite {
             bail!("--db-admin-user does not apply to SQLite, which has no users");

@@ -65,8 +65,8 @@ fn verify(arguments: &Arguments, environment: &BTreeMap<String, String>) -> Resu
     let intact = reports.iter().all(Report::is_intact);
     Ok(match (all_readable, intact) {
         (true, true) => ExitCode::SUCCESS,
-        (true, false) => ExitCode::FAILURE,
-        (false, _) => Exit::Incomplete.into(),
+        (_, false) => ExitCode::FAILURE,
+        (false, true) => Exit::Incomplete.into(),
     })
 }
 
