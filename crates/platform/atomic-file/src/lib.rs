@@ -78,6 +78,8 @@ fn write(
     let mut file = tempfile::Builder::new()
         .suffix(TEMPORARY_SUFFIX)
         .make_in(dir, |temporary| options.open(temporary))?;
+    #[cfg(unix)]
+    keep_owner(file.as_file(), path)?;
     file.as_file_mut().write_all(bytes)?;
     if let Some(permissions) = permissions {
         // Through the descriptor, because another user could replace the path with a symbolic link.
@@ -86,6 +88,24 @@ fn write(
     file.as_file().sync_all()?;
     rename(file)?;
     File::open(dir)?.sync_all()
+}
+
+/// Gives root's `new` file the owner of the file that it replaces, so that a server can still read a
+/// file that a command has replaced under sudo. That user must own the directory too. Otherwise anyone
+/// could obtain a secret by creating its file first, in a directory such as `/tmp`.
+#[cfg(unix)]
+fn keep_owner(new: &File, path: &Path) -> io::Result<()> {
+    use std::os::unix::fs::{MetadataExt as _, fchown};
+    const ROOT: u32 = 0;
+
+    if new.metadata()?.uid() == ROOT
+        && let Ok(old) = path.symlink_metadata()
+        && old.uid() != ROOT
+        && old.uid() == parent(path).metadata()?.uid()
+    {
+        fchown(new, Some(old.uid()), Some(old.gid()))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -110,6 +130,22 @@ mod tests {
         disk.assert_durable();
         replace_with_permissions(&path, b"third", Permissions::from_mode(0o666)).unwrap();
         disk.assert_durable();
+    }
+
+    #[test]
+    #[ignore = "full tier: needs root"]
+    fn replacement_as_root_keeps_the_owner() {
+        use std::os::unix::fs::{MetadataExt as _, chown};
+
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("keys");
+        for (directory_owner, expected) in [(0, 0), (4711, 4711)] {
+            fs::write(&path, b"old").unwrap();
+            chown(&path, Some(4711), None).unwrap();
+            chown(dir.path(), Some(directory_owner), None).unwrap();
+            replace(&path, b"new", SECRET_MODE).unwrap();
+            assert_eq!(fs::metadata(&path).unwrap().uid(), expected);
+        }
     }
 
     #[test]
