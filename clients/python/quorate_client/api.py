@@ -1132,6 +1132,12 @@ class Operations:
         route = Route("removeInstance", "POST", "/api/v1/instances/remove", "json", True)
         return cast("None", self._transport.call(route, {"instance": instance}))
 
+    def resolve_party_name(self, organisation: str) -> Name:
+        """Look up the only legal name with an organisation. Permission:
+        InvokeRpc.resolvePartyName."""
+        route = Route("resolvePartyName", "GET", "/api/v1/legal-name", "url", True)
+        return cast("Name", self._transport.call(route, {"organisation": organisation}))
+
     def network_map_snapshot(self) -> list[NodeInfo]:
         """List all entries of the network map. Permission: InvokeRpc.networkMapSnapshot."""
         route = Route("networkMapSnapshot", "GET", "/api/v1/network-map", "url", True)

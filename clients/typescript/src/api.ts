@@ -1253,6 +1253,11 @@ export class Operations {
     return this.transport.call(["removeInstance", "POST", "/api/v1/instances/remove", "json", true], request);
   }
 
+  /** Look up the only legal name with an organisation. Permission: InvokeRpc.resolvePartyName. */
+  resolvePartyName(request: { organisation: string }): Promise<Name> {
+    return this.transport.call(["resolvePartyName", "GET", "/api/v1/legal-name", "url", true], request);
+  }
+
   /** List all entries of the network map. Permission: InvokeRpc.networkMapSnapshot. */
   networkMapSnapshot(): Promise<Array<NodeInfo>> {
     return this.transport.call(["networkMapSnapshot", "GET", "/api/v1/network-map", "url", true], {});

@@ -1833,6 +1833,9 @@ public final class Api {
    */
   public record RemoveInstanceRequest(String instance) {}
 
+  /** The arguments of <code>resolvePartyName</code>. */
+  public record ResolvePartyNameRequest(String organisation) {}
+
   /**
    * Durably and permanently retires a package on all instances. They then restart their services,
    * and <code>installedApps</code> shows the result. Returns <code>NOT_FOUND</code> if no such
@@ -2881,6 +2884,21 @@ public final class Api {
     /** Remove an instance that is down from the lists. Permission: InvokeRpc.removeInstance. */
     public void removeInstance(String instance) {
       removeInstance(new RemoveInstanceRequest(instance));
+    }
+
+    /**
+     * Look up the only legal name with an organisation. Permission: InvokeRpc.resolvePartyName.
+     */
+    public String resolvePartyName(ResolvePartyNameRequest request) {
+      var route = new Route("resolvePartyName", "GET", "/api/v1/legal-name", "url", true);
+      return transport.call(scope, route, request, new TypeToken<String>() {});
+    }
+
+    /**
+     * Look up the only legal name with an organisation. Permission: InvokeRpc.resolvePartyName.
+     */
+    public String resolvePartyName(String organisation) {
+      return resolvePartyName(new ResolvePartyNameRequest(organisation));
     }
 
     /** List all entries of the network map. Permission: InvokeRpc.networkMapSnapshot. */
