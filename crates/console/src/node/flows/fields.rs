@@ -136,21 +136,23 @@ impl Field {
     /// Returns the submitted value, or `None` if it is omitted. Invalid input sets `error`.
     pub(super) fn parse(&mut self) -> Option<Value> {
         let parse = |text: &str| {
-            let value = match self.kind {
-                Kind::Text => Ok(Value::from(text)),
-                Kind::Number => serde_json::from_str(text).map(Value::Number),
-                Kind::Boolean | Kind::Json => serde_json::from_str(text),
-                Kind::Unknown => Ok(serde_json::from_str(text).unwrap_or_else(|_| text.into())),
+            let is_json = match self.kind {
+                Kind::Text => false,
+                Kind::Unknown => serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok(),
+                Kind::Number | Kind::Boolean | Kind::Json => true,
             };
-            let value = value.map_err(|error| match self.kind {
-                Kind::Number => "Enter a number, such as 12.".to_owned(),
-                _ => format!("This is not valid JSON: {error}."),
-            })?;
-            if !value.is_string() {
-                wire::check_json_values("Invalid value", text.as_bytes())
-                    .map_err(|it| it.to_string())?;
+            if !is_json {
+                return Ok(Value::from(text));
             }
-            Ok(value)
+            wire::check_json_values("Invalid value", text.as_bytes())
+                .map_err(|it| it.to_string())?;
+            match self.kind {
+                Kind::Number => serde_json::from_str(text)
+                    .map(Value::Number)
+                    .map_err(|_| "Enter a number, such as 12.".to_owned()),
+                _ => serde_json::from_str(text)
+                    .map_err(|error| format!("This is not valid JSON: {error}.")),
+            }
         };
         let text = self.input.trim();
         if text.is_empty() && !(self.is_list && self.is_required) {
