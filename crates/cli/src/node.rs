@@ -116,7 +116,8 @@ enum Command {
     /// Planned failover: make the active instance in the base directory hand over to a standby
     ///
     /// Without a standby, the node is unavailable for 30 seconds, after which this instance
-    /// resumes. Rejected on a single instance and in hot-hot mode.
+    /// resumes. Rejected on a single instance and in hot-hot mode. Exits with code 3 if no instance is
+    /// active yet.
     Handover,
     /// Choose the hot-warm instance that is active whenever it can be (failback)
     ///
@@ -259,12 +260,8 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
         }
         Command::ObfuscateConfig(arguments) => obfuscate::run(arguments, location),
         Command::Status { json } => control::status(location, json).await,
-        Command::Promote { force } => {
-            control::change_role(location, async |node| node.promote(force).await).await
-        }
-        Command::Handover => {
-            control::change_role(location, async |node| node.hand_over().await).await
-        }
+        Command::Promote { force } => control::promote(location, force).await,
+        Command::Handover => control::hand_over(location).await,
         Command::Prefer { none: true, .. } => {
             control::change(location, async |node| node.prefer_none().await).await
         }

@@ -152,7 +152,7 @@ pub(crate) async fn run(args: ShellArgs) -> anyhow::Result<ExitCode> {
         interactive(session, &args, &mut output).await?;
         0
     } else {
-        run_script(session, args.keep_going, &mut output).await?
+        run_script(session, args.keep_going, &mut output).await
     };
     Ok(ExitCode::from(code))
 }
@@ -235,14 +235,14 @@ struct Stdout;
 impl Sink for Stdout {
     fn line(&mut self, text: &str) -> Result<(), CommandError> {
         let mut out = std::io::stdout().lock();
-        writeln!(out, "{}", escape_controls(text))
-            .and_then(|()| out.flush())
-            .map_err(|error| match error.kind() {
+        writeln!(out, "{}", escape_controls(text)).and_then(|()| out.flush()).map_err(|error| {
+            match error.kind() {
                 std::io::ErrorKind::BrokenPipe => CommandError::OutputClosed,
                 _ => CommandError::Incomplete(format!(
                     "cannot write the output, although the command may have succeeded: {error}"
                 )),
-            })
+            }
+        })
     }
 
     /// Writes a stream item as one line of JSON regardless of the output format, so that other
@@ -264,15 +264,16 @@ fn print_failure(failure: &CommandError) {
 
 /// Runs each line of standard input as a command and returns the exit code. Stops at the first
 /// failure unless `keep_going` is set.
-async fn run_script(
-    mut session: ShellSession,
-    keep_going: bool,
-    output: &mut dyn Sink,
-) -> anyhow::Result<u8> {
+async fn run_script(mut session: ShellSession, keep_going: bool, output: &mut dyn Sink) -> u8 {
     let mut code = 0;
     for number in 1_u64.. {
-        let Some(line) = next_line().await? else {
-            break;
+        let line = match next_line().await {
+            Ok(Some(line)) => line,
+            Ok(None) => break,
+            Err(error) => {
+                print_failure(&CommandError::Failed(format!("line {number}: {error:#}")));
+                return code.max(Exit::Failed.code());
+            }
         };
         match session.execute(&line, output).await {
             Ok(NextStep::Continue) => {}
@@ -280,7 +281,7 @@ async fn run_script(
             Err(CommandError::OutputClosed) => {
                 let notice = "standard output is closed, so the script has stopped after line";
                 let _ = writeln!(std::io::stderr().lock(), "{notice} {number}");
-                return Ok(Exit::Incomplete.code());
+                return Exit::Incomplete.code();
             }
             Err(failure) => {
                 let _ = write!(std::io::stderr().lock(), "line {number}: ");
@@ -293,7 +294,7 @@ async fn run_script(
             }
         }
     }
-    Ok(code)
+    code
 }
 
 async fn next_line() -> anyhow::Result<Option<String>> {

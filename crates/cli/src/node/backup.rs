@@ -73,6 +73,8 @@ pub(super) async fn back_up(
     let clock = Clock::system();
     let bar = StepBar::new()?;
     let progress = |step, done, total| bar.update(step, done, total);
+    // A recovery may end during the copy, and a loss may be detected during it.
+    let earlier_doubt = find_doubt(configuration).await;
     let manifest = backup::back_up(configuration, to, crate::RELEASE, &clock, &progress).await?;
     drop(bar);
     let name = &configuration.my_legal_name;
@@ -86,12 +88,17 @@ pub(super) async fn back_up(
         show!("Keys in an HSM are NOT included. Back them up with the HSM's tools.");
     }
     show!("The backup contains private keys and passwords. Store it securely, on another host.");
-    let loss = backup::suspected_loss(configuration).await;
-    let doubt = loss.unwrap_or_else(|error| Some(error_chain(&error)));
+    let doubt = earlier_doubt.or(find_doubt(configuration).await);
     if let Some(reason) = &doubt {
         show!("WARNING: this backup may lack transactions, so keep the earlier ones: {reason}");
     }
     Ok(exit_code(doubt.is_none()))
+}
+
+/// Returns why a backup may lack transactions, or why that cannot be checked.
+async fn find_doubt(configuration: &NodeConfiguration) -> Option<String> {
+    let loss = backup::suspected_loss(configuration).await;
+    loss.unwrap_or_else(|error| Some(error_chain(&error)))
 }
 
 /// `load` reads the node's configuration, which may first have to be copied from the backup.

@@ -56,13 +56,18 @@ impl NodeLocation {
         crate::canonical_base_directory(&self.base_directory)
     }
 
-    /// Like [`Self::base_dir`], for a command that reaches the running instance through its directory.
-    /// Ignoring `-f` would let the command act on another node than the one that the file describes.
+    /// Like [`Self::base_dir`], for a command that reads no configuration file.
     pub(crate) fn instance_dir(&self) -> Result<PathBuf> {
+        self.expect_no_file()?;
+        self.base_dir()
+    }
+
+    /// Refuses `-f`. Ignoring it would let a command act on another node than the file describes.
+    pub(crate) fn expect_no_file(&self) -> Result<()> {
         if self.config_file.is_some() {
             bail!(UsageError("this command reads no configuration file; select the node with -b"));
         }
-        self.base_dir()
+        Ok(())
     }
 
     /// Refuses `-b` and `-f`, for a command that does not act on a node.

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use quorate_node::control::check_not_running;
-use quorate_rpc::RpcResult;
 use quorate_rpc::api::{InstanceReport, InstanceStatus};
 use quorate_rpc::control::{ControlClient, ControlError};
+use quorate_rpc::{ErrorCode, RpcResult};
 
 use super::configuration::NodeLocation;
 use crate::exit::Exit;
@@ -96,17 +96,25 @@ fn has_exited(status: &str) -> bool {
     field("State:").is_some_and(|state| state.starts_with('Z')) && field("Threads:") == Some("1")
 }
 
-/// Changes the role of the running instance, and prints its report and the outcome.
-pub(super) async fn change_role(
-    location: &NodeLocation,
-    change: impl AsyncFnOnce(&ControlClient) -> Result<String, ControlError>,
-) -> Result<ExitCode> {
+/// Promotes the running instance, and prints its report and the outcome.
+pub(super) async fn promote(location: &NodeLocation, force: bool) -> Result<ExitCode> {
     let node = ControlClient::new(&location.instance_dir()?);
-    let outcome = query_node(change(&node), CONTROL_TIMEOUT).await?;
+    let outcome = query_node(node.promote(force), CONTROL_TIMEOUT).await?;
+    show_report(&node).await?;
+    Ok(show_outcome(outcome))
+}
+
+/// Makes the running instance hand over, and prints its report and the outcome.
+pub(super) async fn hand_over(location: &NodeLocation) -> Result<ExitCode> {
+    let node = ControlClient::new(&location.instance_dir()?);
+    let outcome = query_node(node.hand_over(), CONTROL_TIMEOUT).await?;
     let report = show_report(&node).await?;
-    let is_unavailable = outcome.is_ok() && report.no_active_instance_notice().is_some();
+    let is_pending = match &outcome {
+        Ok(_) => report.no_active_instance_notice().is_some(),
+        Err(error) => error.code == ErrorCode::TimedOut,
+    };
     let code = show_outcome(outcome);
-    Ok(if is_unavailable { Exit::Incomplete.into() } else { code })
+    Ok(if is_pending { Exit::Incomplete.into() } else { code })
 }
 
 /// Makes a change that concerns any instance of the node, and prints only the outcome.

@@ -41,10 +41,7 @@ pub(super) fn run(arguments: Arguments, location: &NodeLocation) -> Result<ExitC
     let target = target.as_deref().unwrap_or(file);
     // `-w FILE` is easily mistaken for "overwrite FILE with its own obfuscated text".
     if target.canonicalize().is_ok_and(|existing| file.canonicalize().ok() != Some(existing)) {
-        bail!(
-            "{} exists; to obfuscate it in place, put its name before --write",
-            target.display()
-        );
+        bail!("{} exists; to obfuscate it in place, put its name before --write", target.display());
     }
     replace_file(file, target, &obfuscated)
         .with_context(|| format!("cannot write {}", target.display()))?;

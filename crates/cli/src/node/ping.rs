@@ -25,6 +25,7 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn run(arguments: Arguments, location: &NodeLocation) -> Result<ExitCode> {
+    location.expect_no_file()?;
     let json = arguments.json;
     let results = match request(arguments, location).await {
         Ok(results) => results,
@@ -63,6 +64,6 @@ fn to_json(result: &PingResult) -> serde_json::Value {
 }
 
 async fn request(arguments: Arguments, location: &NodeLocation) -> Result<Vec<PingResult>> {
-    let node = ControlClient::new(&location.instance_dir()?);
+    let node = ControlClient::new(&location.base_dir()?);
     Ok(query_node(node.ping(arguments.name, arguments.notary), CONTROL_TIMEOUT).await??)
 }

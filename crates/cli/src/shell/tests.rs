@@ -275,7 +275,8 @@ async fn client_id_may_look_like_a_flow_id() {
 
 #[test]
 fn unknown_outcome_does_not_exit_like_a_failure() {
-    let rejected = |code| ClientError::Rejected { method: "startFlow", error: RpcError::new(code, "") };
+    let rejected =
+        |code| ClientError::Rejected { method: "startFlow", error: RpcError::new(code, "") };
     let flow_id = FlowId::from_bytes([1; 16]);
     for (error, code) in [
         (ClientError::OutcomeUnknown { method: "startFlow", reason: String::new() }, 3),

@@ -115,7 +115,7 @@ pub async fn suspected_loss(
     let shared = configuration.notary.as_ref().and_then(|it| it.shared_database.as_ref());
     let shared = shared.map(|it| (it.shared_store_options(), NOTARY_MARK));
     for (options, mark) in [own].into_iter().chain(shared) {
-        let store = Store::connect(options, Vec::new()).await?;
+        let store = connect(options).await?;
         let loss = store.suspected_loss(&configuration.base_directory.join(mark)).await;
         store.close().await;
         if let Some(reason) = loss? {
@@ -123,6 +123,14 @@ pub async fn suspected_loss(
         }
     }
     Ok(None)
+}
+
+async fn connect(options: Options) -> Result<Store, BackupError> {
+    if let DatabaseUrl::Sqlite { path } = &options.url {
+        // Connecting would create the file.
+        fs::metadata(path).on_file(path)?;
+    }
+    Ok(Store::connect(options, Vec::new()).await?)
 }
 
 /// Dumps a database to the file `name` in `root`. The database's `setting` must name `owner`.
@@ -133,11 +141,7 @@ async fn dump(
     name: &str,
     progress: impl Fn(u64, u64),
 ) -> Result<Entry, BackupError> {
-    if let DatabaseUrl::Sqlite { path } = &options.url {
-        // Connecting would create the file.
-        fs::metadata(path).on_file(path)?;
-    }
-    let store = Store::connect(options, Vec::new()).await?;
+    let store = connect(options).await?;
     let dumped = async {
         let path = root.join(name);
         let file = manifest::create_private(&path).on_file(&path)?;

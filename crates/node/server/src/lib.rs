@@ -30,8 +30,9 @@ mod metrics;
 pub use cordapps::CORDAPPS_DIRECTORY;
 pub use error::{FailureReason, NodeError};
 pub use lifecycle::{
-    Departures, FETCH_ONLY_REASON, Findings, ForgeryExtent, IDENTITY_SETTING, LEASE_RESOURCE, LifecycleEvent,
-    ListenAddresses, LogConnector, NODE_MARK, NOTARY_MARK, NOTARY_SETTING, NewKeyRecord, Node, NodeOptions, OfflineNode,
-    RecoveryError, ServingOperations, SpentStates, acknowledge, clear_network_cache, control,
-    mark_restored, restore, seal, wait_for_databases, write_node_info,
+    Departures, FETCH_ONLY_REASON, Findings, ForgeryExtent, IDENTITY_SETTING, LEASE_RESOURCE,
+    LifecycleEvent, ListenAddresses, LogConnector, NODE_MARK, NOTARY_MARK, NOTARY_SETTING,
+    NewKeyRecord, Node, NodeOptions, OfflineNode, RecoveryError, ServingOperations, SpentStates,
+    acknowledge, clear_network_cache, control, mark_restored, restore, seal, wait_for_databases,
+    write_node_info,
 };

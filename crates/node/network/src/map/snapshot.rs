@@ -204,7 +204,12 @@ impl NetworkSnapshot {
         let absent = listing.flat_map(|it| it.missing.iter().chain(it.former.iter()));
         let notaries = self.notaries().iter().map(|it| &it.identity.name);
         let former_notaries = self.known.current.former_notaries.iter().map(|it| &it.identity.name);
-        self.parties.keys().chain(absent).chain(&self.revoked).chain(notaries).chain(former_notaries)
+        self.parties
+            .keys()
+            .chain(absent)
+            .chain(&self.revoked)
+            .chain(notaries)
+            .chain(former_notaries)
     }
 
     /// Returns whether a network map service determines the members and the parameters.

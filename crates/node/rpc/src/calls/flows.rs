@@ -307,7 +307,8 @@ impl RunningFlow {
     }
 
     /// Removes the flow's client id and stored result from the node. Call this after processing the
-    /// result. Returns `false` if nothing was removed, as when another flow has the client id now.
+    /// result. Returns `false` if nothing was removed, as when another flow had the client id before
+    /// this call. Do not reuse the client id until the call has returned.
     pub async fn remove_client_id(self) -> Result<bool, ClientError> {
         let Some(id) = self.handle.client_id.clone() else {
             return Ok(false);

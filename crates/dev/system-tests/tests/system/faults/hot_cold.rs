@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use quorate_devtools::local_network::{Engine, NodeSpec, failover_client_options, run};
+use quorate_devtools::local_network::{Engine, NodeSpec, failover_client_options};
 use quorate_ledger::TxId;
 use quorate_rpc::{Client, Event, TrackFrom};
 use quorate_testkit::poll::within;
@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep};
 use crate::faults::support::consistency::{NodeDatabase, audit};
 use crate::faults::support::network::{Network, PROMPT_TAKEOVER, SHORT_WAIT_INTERVAL};
 use crate::faults::support::payments::{Load, Payer, Settled};
-use crate::faults::support::{TIMEOUT, millis};
+use crate::faults::support::{TIMEOUT, hand_over, millis};
 
 /// Intervals between the payments of the two clients.
 const B_PAYS_EVERY: Duration = Duration::from_millis(150);
@@ -269,10 +269,7 @@ async fn apply_fault(
         }
         FaultKind::Stop => network.node(&hot).signal(Signal::STOP)?,
         FaultKind::Terminate => network.node(&hot).signal(Signal::TERM)?,
-        FaultKind::HandOver => {
-            let mut command = network.node(&hot).command(&["handover"]);
-            tokio::task::spawn_blocking(move || run(&mut command)).await??;
-        }
+        FaultKind::HandOver => hand_over(network.node(&hot))?,
         FaultKind::KillCold => network.node(&cold).kill()?,
         FaultKind::KillBoth => {
             network.node(&hot).kill()?;

@@ -22,7 +22,7 @@ use crate::faults::support::network::{
     Network, PROMPT_TAKEOVER, SHORT_WAIT_INTERVAL, TAKEOVER_LIMIT, party_b_pair, with_peers,
 };
 use crate::faults::support::payments::{CURRENCY, Payer, issue};
-use crate::faults::support::{TIMEOUT, ensure_contains, millis};
+use crate::faults::support::{TIMEOUT, ensure_contains, hand_over, millis};
 
 /// Time limit for a payment when the recipient's first address hangs. Well below the timeout of one
 /// connection attempt.
@@ -84,7 +84,7 @@ async fn standby_opens_no_ports_and_reports_holder() -> Result<()> {
         match end {
             "kill" => node.kill()?,
             "terminate" => node.signal(Signal::TERM)?,
-            _ => drop(node.run(&["handover"])?),
+            _ => hand_over(node)?,
         }
         let ended = Instant::now();
         let next = within(TIMEOUT, "another instance takes over", async || {

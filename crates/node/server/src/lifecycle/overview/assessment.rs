@@ -151,7 +151,10 @@ fn warning(code: &str, critical: bool, message: String, remedy: &str) -> NodeWar
     NodeWarning { code: code.to_owned(), critical, message, remedy: remedy.to_owned() }
 }
 
-fn database_warning(database: &DatabaseOverview, usual_remedy: &'static str) -> Option<NodeWarning> {
+fn database_warning(
+    database: &DatabaseOverview,
+    usual_remedy: &'static str,
+) -> Option<NodeWarning> {
     let url = &database.url;
     if let Some(reason) = &database.quarantine {
         let message = format!("The database {url} is quarantined: {reason}.");

@@ -11,11 +11,21 @@ pub(crate) mod session;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use quorate_devtools::local_network::LocalNode;
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus;
+use tokio::task::block_in_place;
 
 /// Default timeout for waiting on a condition.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Runs `quorate node handover`. The caller must wait for the successor, which may take longer than the
+/// command waits.
+pub(crate) fn hand_over(node: &LocalNode) -> Result<()> {
+    let output = block_in_place(|| node.command(&["handover"]).output())?;
+    ensure!(matches!(output.status.code(), Some(0 | 3)), "the handover failed: {output:?}");
+    Ok(())
+}
 
 /// Chooses one of `count` victims for fault number `round`: first each of them in turn, then at
 /// random.
