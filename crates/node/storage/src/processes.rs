@@ -1,5 +1,6 @@
 //! Inspects and kills the processes of this host. Deciding when to do so is left to `lease`.
 
+use std::io::Read as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -11,6 +12,12 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 /// The byte of SQLite's `-shm` file that a writer locks (<https://sqlite.org/walformat.html>).
 const WAL_WRITE_LOCK: u64 = 120;
+
+/// The initial size in bytes of the buffer for `/proc/locks`.
+const LOCK_LIST_BUFFER: usize = 8192;
+
+/// How often `/proc/locks` is read in search of a lock, while its content keeps changing.
+const MAX_LOCK_LISTS: usize = 4;
 
 /// The state of a process that has not exited.
 #[derive(Debug, Clone, Copy)]
@@ -112,10 +119,34 @@ impl ProcessTable for Procfs {
     }
 
     fn write_lock_holder(&self, database: &Path) -> io::Result<Option<u32>> {
-        let locks = fs::read_to_string("/proc/locks")?;
-        let owner = |inode| locks.lines().find_map(|line| write_lock_owner(line, inode));
-        Ok(wal_index_inode(database).and_then(owner))
+        find_write_lock(wal_index_inode(database), || {
+            // An empty buffer would be filled by many small reads.
+            let mut locks = String::with_capacity(LOCK_LIST_BUFFER);
+            fs::File::open("/proc/locks")?.read_to_string(&mut locks)?;
+            Ok(locks)
+        })
     }
+}
+
+/// Returns the process that holds the write lock in the file `inode`, according to `list_locks`.
+///
+/// Linux lists at most a page of locks per `read`, and continues at a line number. A list therefore
+/// skips a lock if any process releases another one between two reads. A lock is taken to be absent
+/// only if the next list is the same, or if several lists lack it.
+fn find_write_lock(
+    inode: Option<u64>,
+    mut list_locks: impl FnMut() -> io::Result<String>,
+) -> io::Result<Option<u32>> {
+    let mut previous = None;
+    for _ in 0..MAX_LOCK_LISTS {
+        let locks = list_locks()?;
+        let owner = locks.lines().find_map(|line| write_lock_owner(line, inode?));
+        if owner.is_some() || previous.as_ref() == Some(&locks) {
+            return Ok(owner);
+        }
+        previous = Some(locks);
+    }
+    Ok(None)
 }
 
 fn wal_index_inode(database: &Path) -> Option<u64> {
@@ -135,4 +166,21 @@ fn write_lock_owner(line: &str, inode: u64) -> Option<u32> {
     let range = start.parse::<u64>().ok()?..=end.parse().ok()?;
     let is_match = file.rsplit(':').next()?.parse() == Ok(inode) && range.contains(&WAL_WRITE_LOCK);
     process.parse().ok().filter(|_| is_match)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lock_is_found_although_a_list_skips_it() {
+        let other = "1: POSIX  ADVISORY  READ 12 08:01:99 128 128\n";
+        let complete = format!("{other}2: POSIX  ADVISORY  WRITE 4711 08:01:99 120 120\n");
+        let find = |lists: [&str; 2]| {
+            let mut lists = lists.into_iter();
+            find_write_lock(Some(99), || Ok(lists.next().unwrap().to_owned())).unwrap()
+        };
+        assert_eq!(find([other, &complete]), Some(4711));
+        assert_eq!(find([other, other]), None);
+    }
 }
