@@ -641,7 +641,11 @@ impl Operations<Caller> for Queries {
     }
 
     async fn resolve_party_name(&self, _: &Caller, organisation: String) -> RpcResult<X500Name> {
-        Ok(PartyName::Organisation(organisation).resolve(self.network.borrow().known_names())?)
+        // Without a network map service, only its queue remains of a member whose file is deleted.
+        let queues = self.store.outbox_peers().await.map_err(store_error)?;
+        let network = self.network.borrow();
+        let known = network.known_names().chain(queues.iter().map(|queue| &queue.peer));
+        Ok(PartyName::Organisation(organisation).resolve(known)?)
     }
 
     async fn peer_queues(&self, _: &Caller) -> RpcResult<Vec<api::PeerQueue>> {

@@ -87,6 +87,25 @@ async fn namesake_does_not_inherit_the_short_name_of_a_former_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn namesake_does_not_inherit_the_short_name_of_a_deleted_node_info() {
+    let namesake = node_spec("Namesake").with(r#"myLegalName = "O=PartyB, L=Lagos, C=NG""#);
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB"), namesake]).await;
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    let request = serde_json::json!({ "peer": name("PartyB"), "millis": 0 });
+    run_ok(&a.client().await, "test.Ask", request).await;
+    stop_all([a, b]).await;
+
+    let aside = tempfile::tempdir().unwrap();
+    take_node_info(&world.directory("PartyA"), "PartyB", aside.path());
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    assert!(!knows(&client, "PartyB").await);
+    let resolved = client.resolve_party_name("PartyB".to_owned()).await;
+    assert_contains(&resolved.unwrap_err(), "is ambiguous");
+    a.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn overdue_crl_raises_a_warning_and_then_refuses_peers() {
     let (server, world) = MapServer::start(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
     let publish = |expires_in_days| {
