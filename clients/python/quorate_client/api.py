@@ -981,11 +981,11 @@ class Operations:
         route = Route("finishedFlowsWithClientIds", "GET", "/api/v1/client-ids", "url", True)
         return cast("list[FinishedFlow]", self._transport.call(route, {"after": after}))
 
-    def remove_client_id(self, client_id: ClientId) -> bool:
+    def remove_client_id(self, client_id: ClientId, *, flow_id: FlowId | None = None) -> bool:
         """Remove one of your client ids and its stored result. Permission:
         InvokeRpc.removeClientId."""
         route = Route("removeClientId", "DELETE", "/api/v1/client-ids/{clientId}", "url", True)
-        return cast("bool", self._transport.call(route, {"clientId": client_id}))
+        return cast("bool", self._transport.call(route, {"clientId": client_id, "flowId": flow_id}))
 
     def reattach_flow_with_client_id(self, client_id: ClientId, *, wait_millis: WaitMillis | None = None) -> FlowStatus:
         """Show the status and result of the flow that you started with a client id. Permission:

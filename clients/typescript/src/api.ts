@@ -1109,7 +1109,7 @@ export class Operations {
   }
 
   /** Remove one of your client ids and its stored result. Permission: InvokeRpc.removeClientId. */
-  removeClientId(request: { clientId: ClientId }): Promise<boolean> {
+  removeClientId(request: { clientId: ClientId; flowId?: FlowId }): Promise<boolean> {
     return this.transport.call(["removeClientId", "DELETE", "/api/v1/client-ids/{clientId}", "url", true], request);
   }
 

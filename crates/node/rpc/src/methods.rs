@@ -119,14 +119,18 @@ methods! {
     /// Removes one of the caller's client ids and the flow outcome stored under it. Returns `false`
     /// if there is no such client id, and `CONFLICT` while its flow is running.
     RemoveClientId {
-        call: fn remove_client_id(client_id: api::ClientId) -> bool,
+        call: fn remove_client_id(
+            client_id: api::ClientId,
+            /// Removes nothing unless the client id still belongs to this flow.
+            flow_id: Option<api::FlowId>,
+        ) -> bool,
         name: "removeClientId",
         help: "Remove one of your client ids and its stored result",
         read_only: false,
         http: Delete "/client-ids/{clientId}",
-        grpc: { RemoveClientId(ClientIdRequest { client_id }) -> BoolReply },
+        grpc: { RemoveClientId(RemoveClientIdRequest { client_id, flow_id }) -> BoolReply },
         policy: custom,
-        usage: "clientId: <id>",
+        usage: "clientId: <id>, flowId?: <id>",
         administrative: false,
         for_limited_users: true,
     }

@@ -9,7 +9,6 @@ use tonic::{Response, Status, Streaming};
 
 use crate::api::{self, ClientId, FlowHandle, FlowId, FlowKey, FlowState, FlowStatus, StartFlow};
 use crate::client::{CallSpec, Client, ClientError};
-use crate::error::ErrorCode;
 use crate::methods::Method;
 use crate::wire::{Wire, proto};
 
@@ -307,17 +306,11 @@ impl RunningFlow {
     }
 
     /// Removes the flow's client id and stored result from the node. Call this after processing the
-    /// result. Returns `false` if nothing was removed, as when another flow had the client id before
-    /// this call. Do not reuse the client id until the call has returned.
+    /// result. Returns `false` if nothing was removed, as when another flow has the client id by now.
     pub async fn remove_client_id(self) -> Result<bool, ClientError> {
         let Some(id) = self.handle.client_id.clone() else {
             return Ok(false);
         };
-        match self.status().await {
-            Ok(_) => self.client.remove_client_id(id).await,
-            Err(ClientError::FlowReplaced { .. }) => Ok(false),
-            Err(error) if error.code() == Some(ErrorCode::NotFound) => Ok(false),
-            Err(error) => Err(error),
-        }
+        self.client.remove_client_id(id, Some(self.id().clone())).await
     }
 }

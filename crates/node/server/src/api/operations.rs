@@ -195,9 +195,15 @@ impl ActiveOperations {
         }
     }
 
-    /// Deletes the finished flow that has this client id.
-    async fn forget_client_id(&self, scoped: &ScopedClientId) -> RpcResult<bool> {
-        let Some((flow, is_running)) = self.find_by_client_id(scoped).await? else {
+    /// Deletes the finished flow that has this client id, unless another flow is `expected`.
+    async fn forget_client_id(
+        &self,
+        scoped: &ScopedClientId,
+        expected: Option<FlowId>,
+    ) -> RpcResult<bool> {
+        let found = self.find_by_client_id(scoped).await?;
+        let found = found.filter(|(flow, _)| expected.is_none_or(|it| it == *flow));
+        let Some((flow, is_running)) = found else {
             return Ok(false);
         };
         if is_running {
@@ -425,8 +431,14 @@ impl Operations<Caller> for ActiveOperations {
         self.wait_for_flow(caller, key, wait.duration()).await
     }
 
-    async fn remove_client_id(&self, caller: &Caller, id: api::ClientId) -> RpcResult<bool> {
-        self.forget_client_id(&scoped_client_id(&caller.user, &id)?).await
+    async fn remove_client_id(
+        &self,
+        caller: &Caller,
+        id: api::ClientId,
+        flow: Option<api::FlowId>,
+    ) -> RpcResult<bool> {
+        let expected = flow.as_ref().map(flow_id).transpose()?;
+        self.forget_client_id(&scoped_client_id(&caller.user, &id)?, expected).await
     }
 
     async fn remove_client_id_as_admin(
@@ -440,7 +452,7 @@ impl Operations<Caller> for ActiveOperations {
             None => self.infer_user(caller, &id).await?,
         };
         let recovered = self.restored_ids.recovered(&id).await?;
-        let had_flow = self.forget_client_id(&id).await?;
+        let had_flow = self.forget_client_id(&id, None).await?;
         if let Some((tag, _)) = recovered {
             self.commit(UnitOfWork::of(Operation::ForgetClientTag(tag))).await?;
         }

@@ -127,13 +127,13 @@ async fn client_id_sent_to_two_instances_starts_one_flow() {
     // A stored flow is not necessarily a finished one.
     let id = ClientId::new("long").unwrap();
     start(&clients[0], &id, "test.Nap", json!({ "millis": 600_000 })).await;
-    let refusal = clients[1].remove_client_id(id.clone()).await.unwrap_err();
+    let refusal = clients[1].remove_client_id(id.clone(), None).await.unwrap_err();
     assert_eq!(refusal.code(), Some(ErrorCode::Conflict));
     let found = clients[1].reattach_flow_with_client_id(id.clone()).await;
     let found = found.unwrap();
     assert!(clients[1].kill_flow(found.id().clone()).await.unwrap());
     assert_contains(&found.result(TIMEOUT).await.unwrap_err(), "kill");
-    assert!(clients[1].remove_client_id(id).await.unwrap());
+    assert!(clients[1].remove_client_id(id, None).await.unwrap());
     stop_instances([one, two]).await;
 }
 

@@ -214,7 +214,7 @@ async fn payer_recovers_payments_and_ends_the_flow_in_its_backup(
     let nap = colleague.start_flow_with_client_id(lost_id.clone(), "test.Nap", nap).await;
     nap.unwrap().result(TIMEOUT).await.unwrap();
     assert_contains(&start(&client_a, &lost_id).await.unwrap_err(), lost["tx"].as_str().unwrap());
-    assert!(colleague.remove_client_id(lost_id.clone()).await.unwrap());
+    assert!(colleague.remove_client_id(lost_id.clone(), None).await.unwrap());
     let freed = colleague.remove_client_id_as_admin(lost_id.clone(), Some("admin".into())).await;
     assert!(freed.unwrap());
     let unknown = client_a.reattach_flow_with_client_id(lost_id).await;

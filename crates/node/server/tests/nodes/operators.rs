@@ -64,8 +64,8 @@ async fn client_id_identifies_one_flow_until_removed() {
     assert_eq!(finished.len(), 1);
     assert!(finished[0].succeeded && finished[0].client_id == id);
 
-    assert!(client.remove_client_id(id.clone()).await.unwrap());
-    assert!(!client.remove_client_id(id.clone()).await.unwrap());
+    assert!(client.remove_client_id(id.clone(), None).await.unwrap());
+    assert!(!client.remove_client_id(id.clone(), None).await.unwrap());
     let gone = client.reattach_flow_with_client_id(id.clone()).await;
     assert_code(gone, ErrorCode::NotFound);
     let new_flow = start().await.unwrap();
@@ -73,17 +73,18 @@ async fn client_id_identifies_one_flow_until_removed() {
     new_flow.result(TIMEOUT).await.unwrap();
     let stale = again.result(TIMEOUT).await;
     assert!(matches!(stale, Err(quorate_rpc::ClientError::FlowReplaced { .. })), "{stale:?}");
+    assert!(!client.remove_client_id(id.clone(), Some(flow)).await.unwrap());
     assert!(!again.remove_client_id().await.unwrap());
     new_flow.status().await.unwrap();
     // The id of a running flow cannot be removed.
     let id = ClientId::new("two").unwrap();
     let nap = client.start_flow_with_client_id(id.clone(), "test.Nap", json!({ "millis": 60_000 }));
     let nap = nap.await.unwrap();
-    let removed = client.remove_client_id(id.clone()).await;
+    let removed = client.remove_client_id(id.clone(), None).await;
     assert_code(removed, ErrorCode::Conflict);
     assert!(client.kill_flow(nap.id().clone()).await.unwrap());
     assert!(nap.result(TIMEOUT).await.is_err());
-    assert!(client.remove_client_id(id).await.unwrap());
+    assert!(client.remove_client_id(id, None).await.unwrap());
     a.stop().await;
 }
 
@@ -107,7 +108,7 @@ async fn client_id_is_private_to_its_user() {
         }
         let unknown = other.reattach_flow_with_client_id(id.clone()).await;
         assert_code(unknown, ErrorCode::NotFound);
-        assert!(!other.remove_client_id(id.clone()).await.unwrap());
+        assert!(!other.remove_client_id(id.clone(), None).await.unwrap());
         let finished = other.finished_flows_with_client_ids().await.unwrap();
         assert_eq!(finished, []);
         assert!(start(&own).await.unwrap().handle().reattached);

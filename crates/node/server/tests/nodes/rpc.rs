@@ -149,7 +149,7 @@ async fn client_id_deduplicates_starts_and_keeps_outcome() {
     let attached = client.reattach_flow_with_client_id(client_id("pay-1")).await.unwrap();
     assert_eq!(attached.result(TIMEOUT).await.unwrap(), "done");
     assert!(attached.remove_client_id().await.unwrap());
-    assert!(!client.remove_client_id(client_id("pay-1")).await.unwrap());
+    assert!(!client.remove_client_id(client_id("pay-1"), None).await.unwrap());
     assert_eq!(shared.started.load(Ordering::SeqCst), 1);
 
     let failing = client.start_flow("test.Hold", json!({})).await.unwrap();
@@ -175,7 +175,7 @@ async fn client_id_is_visible_to_owner_and_admin() {
 
     let unknown = ops.reattach_flow_with_client_id(id()).await.unwrap_err();
     assert_eq!(unknown.code(), Some(ErrorCode::NotFound));
-    assert!(!ops.remove_client_id(id()).await.unwrap());
+    assert!(!ops.remove_client_id(id(), None).await.unwrap());
     let finished = ops.finished_flows_with_client_ids().await.unwrap();
     assert_eq!(finished, []);
     assert!(start(&app).await.unwrap().handle().reattached);
@@ -193,7 +193,7 @@ async fn client_id_is_visible_to_owner_and_admin() {
     let finished = ops.finished_flows_with_client_ids_as_admin().await.unwrap();
     assert_eq!(finished[0].client_id, id());
     assert!(ops.remove_client_id_as_admin(id(), None).await.unwrap());
-    assert!(!app.remove_client_id(id()).await.unwrap());
+    assert!(!app.remove_client_id(id(), None).await.unwrap());
 }
 
 #[tokio::test]

@@ -360,7 +360,12 @@ impl Operations<Caller> for FakeNode {
         self.wait_for_flow(&caller.user, key, wait.duration()).await
     }
 
-    async fn remove_client_id(&self, caller: &Caller, id: ClientId) -> RpcResult<bool> {
+    async fn remove_client_id(
+        &self,
+        caller: &Caller,
+        id: ClientId,
+        _: Option<FlowId>,
+    ) -> RpcResult<bool> {
         self.forget_client_id(&caller.user, id)
     }
 

@@ -1821,8 +1821,22 @@ public final class Api {
     }
   }
 
-  /** The arguments of <code>removeClientId</code>. */
-  public record RemoveClientIdRequest(String clientId) {}
+  /**
+   * The arguments of <code>removeClientId</code>.
+   *
+   * @param flowId Removes nothing unless the client id still belongs to this flow. May be null.
+   */
+  public record RemoveClientIdRequest(String clientId, String flowId) {
+    /** Leaves out the optional fields. */
+    public RemoveClientIdRequest(String clientId) {
+      this(clientId, null);
+    }
+
+    /** Returns a copy with this <code>flowId</code>. */
+    public RemoveClientIdRequest withFlowId(String flowId) {
+      return new RemoveClientIdRequest(clientId, flowId);
+    }
+  }
 
   /**
    * Removes an instance that is down from all lists, with its flags. Its history stays, and it is
