@@ -57,7 +57,7 @@ impl NodeLocation {
     }
 
     /// Like [`Self::base_dir`], for a command that reads no configuration file.
-    pub(crate) fn instance_dir(&self) -> Result<PathBuf> {
+    pub(crate) fn base_dir_only(&self) -> Result<PathBuf> {
         self.expect_no_file()?;
         self.base_dir()
     }

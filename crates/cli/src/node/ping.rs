@@ -6,7 +6,6 @@ use anyhow::Result;
 use clap::Args;
 use quorate_rpc::api::PingResult;
 use quorate_rpc::control::ControlClient;
-use quorate_runtime::tasks::error_chain;
 
 use super::configuration::NodeLocation;
 use super::control::{CONTROL_TIMEOUT, query_node};
@@ -29,10 +28,7 @@ pub(super) async fn run(arguments: Arguments, location: &NodeLocation) -> Result
     let json = arguments.json;
     let results = match request(arguments, location).await {
         Ok(results) => results,
-        Err(error) => {
-            eprintln!("quorate: {}", error_chain(error.as_ref()));
-            return Ok(Exit::Incomplete.into());
-        }
+        Err(error) => return Ok(Exit::Incomplete.report(error.as_ref())),
     };
     let passed = results.iter().filter(|result| result.failure.is_none()).count();
     let total = results.len();

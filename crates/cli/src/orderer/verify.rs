@@ -28,10 +28,7 @@ pub(super) fn run(
     arguments: &Arguments,
     environment: &BTreeMap<String, String>,
 ) -> Result<ExitCode> {
-    verify(arguments, environment).or_else(|error| {
-        eprintln!("quorate: {}", error_chain(error.as_ref()));
-        Ok(Exit::Incomplete.unless_misconfigured(error.as_ref()).into())
-    })
+    verify(arguments, environment).or_else(|error| Ok(Exit::Incomplete.report(error.as_ref())))
 }
 
 fn verify(arguments: &Arguments, environment: &BTreeMap<String, String>) -> Result<ExitCode> {

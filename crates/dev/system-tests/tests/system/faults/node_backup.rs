@@ -40,6 +40,8 @@ async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
     ensure!(health["status"] == "ok" && health["node"] == "PartyB", "{health}");
     let schema = parse(node.run_database(&["status", "--json"])?)?;
     ensure!(schema["current"] == true && schema["migrations"][0]["state"] == "applied", "{schema}");
+    let no_notary = node.run_database(&["spent-states"]).unwrap_err();
+    ensure_contains(&format!("{no_notary:#}"), &["on a notary"])?;
     node.run(&["support-bundle", "--to", &bundle])?;
     let client = node.client().await?;
     let cash = json!({ "amount": "1", "currency": "GBP" });
@@ -71,6 +73,8 @@ async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
     node.kill()?;
     fs::remove_dir_all(&node.directory)?;
     ensure_contains(&node.run(&restore)?, &["quorate node recover"])?;
+    let doubtful = network.path().join("doubtful").display().to_string();
+    ensure!(exit_code(&mut network, &["backup", "--to", &doubtful])? == 3, "it is quarantined");
     network.node("PartyA").start().await?;
     let node = network.node("PartyB");
     ensure_contains(&node.run(&["recover", "--dry-run"])?, &["will be recovered"])?;

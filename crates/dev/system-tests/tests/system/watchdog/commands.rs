@@ -2,11 +2,13 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::process::Stdio;
 use std::sync::Arc;
 use std::thread;
 
 use quorate_testkit::postgres::Postgres;
 
+use crate::command::CommandOutput;
 use crate::watchdog::processes::{BaseDirectory, Process, until};
 
 /// Runs a command on a node's directory. Returns the exit code and the output.
@@ -82,6 +84,33 @@ fn shell_options_override_environment() {
         arguments.push("run currentNodeTime");
         Process::start(&arguments, &[("QUORATE_RPC_ADDRESS", variable.to_owned())]).expect_exit(0);
     }
+}
+
+#[test]
+fn shell_does_not_report_success_if_its_output_is_lost() {
+    let base =
+        BaseDirectory::new("rpcUsers = [{ user = ops, password = pw, permissions = [ALL] }]");
+    let _node = base.start_node();
+    let script = base.path().join("script");
+    fs::write(&script, "run currentNodeTime\n".repeat(2)).unwrap();
+    let full_disk = Stdio::from(fs::File::create("/dev/full").unwrap());
+    let closed_pipe = Stdio::from(std::io::pipe().unwrap().1);
+    for (output, expected) in [(full_disk, "may have succeeded"), (closed_pipe, "after line 1")] {
+        let mut shell = crate::quorate("shell");
+        shell.args(["-a", &base.rpc_address(), "--user=ops", "--password=pw"]);
+        shell.stdin(fs::File::open(&script).unwrap()).stdout(output);
+        let result = CommandOutput::from(shell.output().unwrap());
+        result.assert_contains(&[expected]);
+        assert_eq!(result.code, 3);
+    }
+}
+
+#[test]
+fn unreadable_file_is_no_fault_of_the_ledger() {
+    let base = BaseDirectory::new("");
+    base.check(&["node", "verify", "--archive", "/nonexistent"], 3, &["/nonexistent"]);
+    fs::write(base.path().join("persistence.db"), "no database\n".repeat(1_000)).unwrap();
+    base.check(&["node", "verify"], 3, &["persistence.db"]);
 }
 
 #[test]

@@ -31,6 +31,12 @@ async fn corrupt_old_block_is_restored_from_backup() {
     let at = flip_bit(&file, 1, 2);
     command(&network.orderers[corrupted], &["verify"])
         .assert_failure(&[&format!("{} at offset", file.display())]);
+    // The damage outranks a channel that cannot be read.
+    let unreadable = chain_dir(&network.orderers[corrupted]).with_file_name("unreadable");
+    fs::create_dir_all(unreadable.join("blockfile_000000")).unwrap();
+    assert_eq!(command(&network.orderers[corrupted], &["verify", "-c", "unreadable"]).code, 3);
+    assert_eq!(command(&network.orderers[corrupted], &["verify"]).code, 1);
+    fs::remove_dir_all(unreadable).unwrap();
     let json = command(&network.orderers[corrupted], &["verify", "--json"]);
     let reports: serde_json::Value = serde_json::from_str(&json.out).unwrap();
     let finding = &reports[0]["findings"][0];
