@@ -28,6 +28,7 @@ fn all_tests() -> Vec<Test> {
     let function = Regex::new(function).unwrap();
     let test_attribute = Regex::new(r"(?m)^ *#\[([[:word:]]+::)?test(?-u:\b)").unwrap();
     let ignore_attribute = Regex::new(r#"(?m)^ *#\[ignore(?-u:\b)(?: = "(.*)"\])?"#).unwrap();
+    let table_row = Regex::new(r"(?m)^    ([[:word:]]+):$").unwrap();
 
     let mut tests = Vec::new();
     for (file, text) in text_files(&root) {
@@ -45,6 +46,13 @@ fn all_tests() -> Vec<Test> {
             if reason.is_some() || test_attribute.is_match(&captures[1]) {
                 tests.push(Test { path: format!("{module}::{}", &captures[2]), reason });
             }
+        }
+        // The rows of a `table!` become tests that are ignored like the macro's function `$name`.
+        if let Some((_, rows)) = text.split_once("\ntable! {\n") {
+            let template = tests.iter().find(|test| test.path == format!("{module}::$name"));
+            let reason = template.and_then(|test| test.reason.clone());
+            let paths = table_row.captures_iter(rows).map(|row| format!("{module}::{}", &row[1]));
+            tests.extend(paths.map(|path| Test { path, reason: reason.clone() }));
         }
         let attributes = ignore_attribute.find_iter(&text).count();
         assert_eq!(ignored, attributes, "{file}: put `#[ignore]` on the line before its function");
