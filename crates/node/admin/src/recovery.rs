@@ -394,7 +394,7 @@ pub async fn recover_node(
         return Err(RecoveryError::NotReset);
     }
     // This precedes the takeover, so that a mistyped name does not stop a running node.
-    let observed = restore::resolve_members(node.prepared(), &options.observed)?;
+    let observed = restore::resolve_members(node.prepared(), &options.observed).await?;
     let options = &RecoveryOptions { observed, ..options.clone() };
     let node = match options.start == Start::TakingOver && !options.dry_run {
         true => node.take_over(quarantine_reason(options)).await?,

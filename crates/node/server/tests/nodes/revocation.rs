@@ -2,6 +2,7 @@
 
 use quorate_identity::{CertificateAuthority, Crl};
 use quorate_ledger::canonical;
+use quorate_node_admin::recovery::{RecoveryOptions, recover_node};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 
@@ -103,6 +104,11 @@ async fn namesake_does_not_inherit_the_short_name_of_a_deleted_node_info() {
     let resolved = client.resolve_party_name("PartyB".to_owned()).await;
     assert_contains(&resolved.unwrap_err(), "is ambiguous");
     a.stop().await;
+
+    let observed = vec!["PartyB".parse().unwrap()];
+    let options = RecoveryOptions { observed, ..RecoveryOptions::default() };
+    let recovered = recover_node(world.node_options("PartyA"), &options, &|_, _, _| {}).await;
+    assert_contains(&recovered.unwrap_err(), "is ambiguous");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -385,12 +385,16 @@ pub fn other_members(node: &OfflineNode) -> Vec<X500Name> {
 
 /// Replaces organisation names with legal names. Former members count too, so that a member that has
 /// left is not confused with another one of the same organisation.
-pub fn resolve_members(
+pub async fn resolve_members(
     node: &PreparedNode,
     names: &[PartyName],
 ) -> Result<Vec<PartyName>, RecoveryError> {
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
     let mut known = members_besides(node);
     known.extend(Departures::current(node).names);
+    known.extend(node.store.outbox_peers().await?.into_iter().map(|queue| queue.peer));
     names.iter().map(|name| Ok(name.resolve(&known)?.into())).collect()
 }
 
