@@ -108,12 +108,15 @@ impl Switch {
 fn owner(caller: u16, port: u16, processes: &BTreeMap<usize, u32>) -> Option<usize> {
     // Both ends must match: connections to different destinations can share a local port.
     let [local, remote] = [caller, port].map(|port| format!("0100007F:{port:04X}"));
-    let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    let socket = table.lines().find_map(|line| {
-        let mut fields = line.split_whitespace();
-        (fields.nth(1)? == local && fields.next()? == remote).then_some(())?;
-        fields.nth(7)
-    })?;
+    let find_socket = |_| {
+        fs::read_to_string("/proc/net/tcp").ok()?.lines().find_map(|line| {
+            let mut fields = line.split_whitespace();
+            (fields.nth(1)? == local && fields.next()? == remote).then_some(())?;
+            fields.nth(7).map(str::to_owned)
+        })
+    };
+    // The table can skip a line if another socket closes while it is read.
+    let socket = (0..3).find_map(find_socket)?;
     let socket = format!("socket:[{socket}]");
     processes.iter().find_map(|(number, process)| {
         let mut files = fs::read_dir(format!("/proc/{process}/fd")).ok()?;
