@@ -12,7 +12,6 @@ use quorate_network_services::server::{self, Monitoring};
 use quorate_network_services::{Error, Registry};
 use quorate_runtime::listener::Listener;
 use quorate_runtime::operations::{Operations, Version, require_token};
-use quorate_runtime::tasks::error_chain;
 use quorate_runtime::telemetry::{self, LogControl, LogSpec};
 use quorate_runtime::{Clock, Tasks, http, in_use};
 use sd_notify::NotifyState;
@@ -36,7 +35,7 @@ pub(super) struct Arguments {
 pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let configuration = match arguments.location.load() {
         Ok(configuration) => configuration,
-        Err(error) => return Ok(report_misconfiguration(error.as_ref())),
+        Err(error) => return Ok(Exit::Misconfigured.report(error.as_ref())),
     };
     let logs = telemetry::init(&telemetry::Options {
         spec: arguments.logging_level.unwrap_or_default(),
@@ -59,10 +58,10 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let registry = match started.transpose() {
         Ok(registry) => registry,
         Err(Error::Database(error)) if error.is_login_rejected() => {
-            return Ok(report_misconfiguration(&error));
+            return Ok(Exit::Misconfigured.report(&error));
         }
         Err(error) if error.is_transient() => return Err(error.into()),
-        Err(error) => return Ok(report_misconfiguration(&error)),
+        Err(error) => return Ok(Exit::Misconfigured.report(&error)),
     };
 
     shutdown.requested().await;
@@ -77,11 +76,6 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     }
     show!("The network services have stopped: {reason}");
     Ok(crate::exit_code(reason.is_clean()))
-}
-
-fn report_misconfiguration(error: &(dyn std::error::Error + 'static)) -> ExitCode {
-    eprintln!("quorate: {}", error_chain(error));
-    Exit::Misconfigured.into()
 }
 
 async fn start(

@@ -117,7 +117,8 @@ methods! {
     }
 
     /// Removes one of the caller's client ids and the flow outcome stored under it. Returns `false`
-    /// if there is no such client id, and `CONFLICT` while its flow is running.
+    /// if there is no such client id or it names another flow than `flowId`, and `CONFLICT` while
+    /// its flow is running.
     RemoveClientId {
         call: fn remove_client_id(
             client_id: api::ClientId,

@@ -16,7 +16,7 @@ const WAL_WRITE_LOCK: u64 = 120;
 /// The initial size in bytes of the buffer for `/proc/locks`.
 const LOCK_LIST_BUFFER: usize = 8192;
 
-/// How often `/proc/locks` is read in search of a lock, while its content keeps changing.
+/// The maximum number of times that `/proc/locks` is read in search of a lock.
 const MAX_LOCK_LISTS: usize = 4;
 
 /// The state of a process that has not exited.

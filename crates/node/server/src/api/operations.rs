@@ -195,7 +195,7 @@ impl ActiveOperations {
         }
     }
 
-    /// Deletes the finished flow that has this client id, unless another flow is `expected`.
+    /// Deletes the finished flow that has this client id. If `expected` is set, deletes no other flow.
     async fn forget_client_id(
         &self,
         scoped: &ScopedClientId,

@@ -641,7 +641,7 @@ impl Operations<Caller> for Queries {
     }
 
     async fn resolve_party_name(&self, _: &Caller, organisation: String) -> RpcResult<X500Name> {
-        // Without a network map service, only its queue remains of a member whose file is deleted.
+        // After a member's node info file is deleted, only its outbound queue records its name.
         let queues = self.store.outbox_peers().await.map_err(store_error)?;
         let network = self.network.borrow();
         let known = network.known_names().chain(queues.iter().map(|queue| &queue.peer));
