@@ -538,7 +538,9 @@ impl Context {
     /// never waits for locked states, unlike [`select_states`](Self::select_states).
     ///
     /// To lock the output of a transaction that this flow has just recorded, before another flow can
-    /// select it, name it in [`LockTarget::References`].
+    /// select it, name it in [`LockTarget::References`]. That can still fail with
+    /// [`FlowError::Insufficient`] if the transaction was notarised. The node records such a
+    /// transaction itself if the flow is paused or slow, so that its outputs can be spent.
     pub async fn lock_states(
         &self,
         criteria: Criteria,

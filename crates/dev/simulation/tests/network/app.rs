@@ -262,9 +262,13 @@ impl Flow for Issue {
         let outputs = [(me.clone(), self.amount)];
         let tx = build_and_sign(&ctx, &me, &[], &outputs, Submitter::Initiator).await?;
         let id = finalise(&ctx, &tx, &[]).await?.id();
-        // The step that records the coin also locks it.
+        // The step that records the coin also locks it. But if the notary has decided, the node may
+        // have recorded it while this flow was paused, and another flow may have taken it.
         let target = LockTarget::References(vec![StateRef::new(id, 0)]);
-        ctx.lock_states(Criteria::unconsumed(), target, 1).await?;
+        match ctx.lock_states(Criteria::unconsumed(), target, 1).await {
+            Err(FlowError::Insufficient { .. }) if tx.wire().needs_notary() => {}
+            locked => drop(locked?),
+        }
         // A state can be read as soon as it is recorded.
         let outputs = ctx.states(vec![StateRef::new(id, 0)]).await?;
         assert_eq!(total_amount(&outputs)?, self.amount);
