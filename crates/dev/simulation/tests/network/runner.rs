@@ -86,12 +86,12 @@ impl Runner {
         };
         let threads = thread::available_parallelism().map_or(1, NonZero::get);
         thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
+        let failures = failures.into_inner().unwrap();
+        assert!(failures.is_empty(), "these seeds failed: {failures:?}");
         let totals = totals.into_inner().unwrap();
         let hours = totals.get(SIMULATED_MILLIS) as f64 / 3_600_000.0;
         let minutes = cpu_time_of_children().as_secs_f64() / 60.0;
         println!("{totals}{count} seeds: {hours:.2} simulated hours in {minutes:.2} CPU minutes");
-        let failures = failures.into_inner().unwrap();
-        assert!(failures.is_empty(), "these seeds failed: {failures:?}");
         totals
     }
 
