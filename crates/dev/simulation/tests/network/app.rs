@@ -48,6 +48,9 @@ impl ContractState for Coin {
 pub(crate) const ISSUE: &str = "sim.Issue";
 pub(crate) const MOVE: &str = "sim.Move";
 
+/// The last progress step of an [`Issue`] that could not lock its own coin.
+pub(crate) const LOCK_MISSED: &str = "missed lock";
+
 pub(crate) struct Coins;
 
 impl Contract for Coins {
@@ -262,11 +265,11 @@ impl Flow for Issue {
         let outputs = [(me.clone(), self.amount)];
         let tx = build_and_sign(&ctx, &me, &[], &outputs, Submitter::Initiator).await?;
         let id = finalise(&ctx, &tx, &[]).await?.id();
-        // The step that records the coin also locks it. But if the notary has decided, the node may
-        // have recorded it while this flow was paused, and another flow may have taken it.
+        // The step that records the coin also locks it. The history accepts a failure only if the
+        // node recorded the coin without this flow, as it does for a paused one.
         let target = LockTarget::References(vec![StateRef::new(id, 0)]);
         match ctx.lock_states(Criteria::unconsumed(), target, 1).await {
-            Err(FlowError::Insufficient { .. }) if tx.wire().needs_notary() => {}
+            Err(FlowError::Insufficient { .. }) => ctx.progress(LOCK_MISSED),
             locked => drop(locked?),
         }
         // A state can be read as soon as it is recorded.

@@ -15,13 +15,15 @@ use std::sync::{Mutex, MutexGuard};
 
 use quorate_flow::FlowId;
 use quorate_flow::standard::dependencies_of;
+use quorate_identity::X500Name;
 use quorate_ledger::{SignedTransaction, StateRef, TxId};
 use quorate_runtime::tasks::lock;
 use quorate_storage::simulation::read_mark;
 use rusqlite::Connection;
 
 use self::changes::{Change, CommitId, FlowRow, MessageId, StreamEpoch};
-use crate::app::{Ask, answer_in};
+use crate::app::{Ask, LOCK_MISSED, answer_in, flow_of};
+use crate::template::legal_name;
 use crate::trace::event;
 
 /// The query for the number of a database's last commit.
@@ -73,6 +75,10 @@ pub(crate) struct NodeRecord {
     granted: BTreeMap<i64, u64>,
     /// The number of the commit that put the answer to each [`Ask`] into the inbox.
     answers: BTreeMap<u64, u64>,
+    /// For each flow with a final transaction: whether a step of that flow recorded it first.
+    has_recorded: BTreeMap<FlowId, bool>,
+    /// The legal names of the members of which the node has ever stored a parcel.
+    depositors: BTreeSet<String>,
 }
 
 impl History {
@@ -166,6 +172,7 @@ impl History {
         let (settled, others): (Vec<_>, _) =
             changes.into_iter().partition(|change| matches!(change, Change::Settled(_)));
         let mut record = self.read();
+        record.nodes.get_mut(node).unwrap().note_recordings(&others);
         for change in others.into_iter().chain(settled.into_iter().filter(|_| !is_reset)) {
             record.apply(node, number, change);
         }
@@ -191,6 +198,13 @@ impl Record {
         &self.nodes[node]
     }
 
+    /// Returns the legal names of the nodes that have ever stored a parcel of `member`.
+    pub(crate) fn depositaries(&self, member: &str) -> BTreeSet<X500Name> {
+        let member = legal_name(member).to_string();
+        let nodes = self.nodes.iter().filter(|(_, node)| node.depositors.contains(&member));
+        nodes.map(|(name, _)| legal_name(name)).collect()
+    }
+
     fn apply(&mut self, name: &'static str, number: u64, change: Change) {
         let node = self.nodes.get_mut(name).unwrap();
         match change {
@@ -201,6 +215,7 @@ impl Record {
             | Change::Pruned => {}
             Change::Logged { commit, .. } => drop(node.numbers.insert(commit, number)),
             Change::Granted(partition) => drop(node.granted.insert(partition, number)),
+            Change::Deposited(member) => drop(node.depositors.insert(member)),
             Change::Flow(row) => node.write_flow(name, row, number),
             Change::Stored(envelope) => {
                 node.answers.extend(answer_in(&envelope).map(|it| (it, number)))
@@ -269,8 +284,25 @@ impl NodeRecord {
         self.covered >= number
     }
 
+    /// Updates [`Self::has_recorded`] with the changes of one commit. Every step writes its flow's row.
+    fn note_recordings(&mut self, changes: &[Change]) {
+        for change in changes {
+            if let Change::Transaction { transaction, is_final: true, .. } = change
+                && let Some(flow) = flow_of(transaction)
+            {
+                let is_step = |it: &Change| matches!(it, Change::Flow(row) if row.id == flow);
+                self.has_recorded.entry(flow).or_insert_with(|| changes.iter().any(is_step));
+            }
+        }
+    }
+
     fn write_flow(&mut self, name: &str, row: FlowRow, number: u64) {
         assert_eq!(row.hospital_reason, None, "{name} has hospitalised {row:?}");
+        if row.progress.as_deref() == Some(LOCK_MISSED) {
+            event!(LOCK_MISSED => "of {} on {name}", row.id);
+            let was_bypassed = self.has_recorded.get(&row.id) == Some(&false);
+            assert!(was_bypassed, "{row:?} could not lock the coin that it had recorded");
+        }
         if let Some(token) = row.outcome.as_deref().and_then(Ask::timed_out_token)
             && let Some(stored) = self.answers.get(&token)
         {

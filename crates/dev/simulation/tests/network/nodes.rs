@@ -112,6 +112,7 @@ pub(crate) struct Node {
     pub(crate) mode: Option<Mode>,
     pub(crate) instances: Vec<Rc<Instance>>,
     pub(crate) database: Arc<Database>,
+    pub(crate) history: Arc<History>,
     /// Whether an operator keeps the instances from restarting.
     pub(crate) is_stopped: Cell<bool>,
     /// Whether an operator is restoring or recovering the node.
@@ -120,8 +121,8 @@ pub(crate) struct Node {
     pub(crate) has_lost_flows: Cell<bool>,
     /// Whether its recovery waits for other members to import their archives.
     pub(crate) lacks_archived_history: Cell<bool>,
-    /// Whether a recovery has found neither transactions in its database nor deposits with a worker.
-    /// It cannot tell that from a worker that was emptied.
+    /// Whether a recovery has reported a worker as unrepaired, only because this member had never
+    /// deposited with it. With an empty database, the member cannot tell that from lost deposits.
     pub(crate) suspects_lost_deposits: Cell<bool>,
     /// Whether the node has fetched its transactions from a validating notary after all attacks.
     pub(crate) has_fetched_withheld: Cell<bool>,
@@ -241,6 +242,7 @@ impl Node {
                 network.clone(),
                 world.history.clone(),
             ),
+            history: world.history.clone(),
             is_stopped: false.into(),
             is_recovering: false.into(),
             has_lost_flows: false.into(),

@@ -50,10 +50,16 @@ pub(crate) async fn recover(node: &Node) {
 async fn recover_member(node: &Node) {
     let mut options = RecoveryOptions { member_timeout: MEMBER_TIMEOUT, ..Default::default() };
     let was_empty = node.database.column::<bool>("SELECT COUNT(*) = 0 FROM transactions")[0];
+    let depositaries = node.history.read().depositaries(node.name);
     loop {
         let command = async |_, offline| {
             let report = recover_node(offline, &options, &|_, _, _| {}).await;
-            if was_empty && report.as_ref().is_ok_and(|it| !it.deposits.unrepaired.is_empty()) {
+            if let Ok(RecoveryReport { deposits, .. }) = &report
+                && was_empty
+                && !deposits.unrepaired.is_empty()
+                && deposits.unrepaired.is_disjoint(&depositaries)
+            {
+                event!("recovery before the first deposit" => "of {}", node.name);
                 node.suspects_lost_deposits.set(true);
             }
             report.map(|report| without_hostile_offers(node, report))

@@ -53,6 +53,8 @@ pub(crate) enum Change {
     EpochEnded,
     /// The inbox has this new envelope.
     Stored(Vec<u8>),
+    /// A notary's node has stored a parcel of the member with this legal name.
+    Deposited(String),
     /// Another table has changed that only a lease holder may write.
     Other,
 }
@@ -71,6 +73,7 @@ pub(crate) struct FlowRow {
     /// The term that owned the partition when the row was written.
     pub(crate) owner: Option<Term>,
     pub(crate) hospital_reason: Option<String>,
+    pub(crate) progress: Option<String>,
 }
 
 impl Change {
@@ -86,7 +89,7 @@ const TRANSACTION: &str = "'transaction', NEW.bytes, NEW.status,
 const FLOW: &str = "'flow', NEW.flow_id, NEW.class, NEW.client_id, NEW.status, NEW.outcome,
     NEW.finished_at IS NOT NULL, NEW.partition_id,
     (SELECT term FROM partitions WHERE id = NEW.partition_id),
-    CASE NEW.status WHEN 'HOSPITALISED' THEN NEW.checkpoint END";
+    CASE NEW.status WHEN 'HOSPITALISED' THEN NEW.checkpoint END, NEW.progress";
 
 const LOGGED: &str = "'logged', NEW.id, NEW.commits, NEW.term";
 
@@ -122,7 +125,7 @@ const TRIGGERS: [(&str, &str); 29] = [
     ("INSERT ON vault_states", "'other'"),
     ("INSERT ON vault_locks", "'other'"),
     ("INSERT ON notary_states", "'other'"),
-    ("INSERT ON deposits", "'other'"),
+    ("INSERT ON deposits", "'deposited', NEW.member"),
     ("INSERT ON journal", "'other'"),
     ("UPDATE OF consumed_seq ON vault_states", "'other'"),
     ("INSERT ON notary_transactions", "'other'"),
@@ -175,6 +178,7 @@ fn decode(row: &Context<'_>) -> rusqlite::Result<Change> {
             hospital_reason: row
                 .get::<Option<Vec<u8>>>(9)?
                 .and_then(|header| FlowView::stored_hospital_reason(&header)),
+            progress: row.get(10)?,
         }),
         "transaction" => Change::Transaction {
             transaction: SignedTransaction::decode(&row.get::<Vec<u8>>(1)?).unwrap(),
@@ -187,6 +191,7 @@ fn decode(row: &Context<'_>) -> rusqlite::Result<Change> {
         "overcounted" => Change::Overcounted(message_id(row)?),
         "epoch ended" => Change::EpochEnded,
         "stored" => Change::Stored(row.get(1)?),
+        "deposited" => Change::Deposited(row.get(1)?),
         _ => Change::Other,
     })
 }
