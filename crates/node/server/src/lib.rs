@@ -26,6 +26,7 @@ pub mod cordapps;
 mod error;
 mod lifecycle;
 mod metrics;
+mod short_names;
 
 pub use cordapps::CORDAPPS_DIRECTORY;
 pub use error::{FailureReason, NodeError};

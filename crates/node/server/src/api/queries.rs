@@ -35,6 +35,7 @@ use tokio::sync::watch;
 
 use self::limited_reads::LimitedReads;
 use self::state_reader::StateReader;
+use crate::short_names::known_names;
 
 /// The number of finished flows read per query. One response holds at most [`MAX_FINISHED_FLOWS`],
 /// and the client pages through the rest.
@@ -641,11 +642,8 @@ impl Operations<Caller> for Queries {
     }
 
     async fn resolve_party_name(&self, _: &Caller, organisation: String) -> RpcResult<X500Name> {
-        // After a member's node info file is deleted, only its outbound queue records its name.
-        let queues = self.store.outbox_peers().await.map_err(store_error)?;
-        let network = self.network.borrow();
-        let known = network.known_names().chain(queues.iter().map(|queue| &queue.peer));
-        Ok(PartyName::Organisation(organisation).resolve(known)?)
+        let known = known_names(&self.store, &self.network).await.map_err(store_error)?;
+        Ok(PartyName::Organisation(organisation).resolve(&known)?)
     }
 
     async fn peer_queues(&self, _: &Caller) -> RpcResult<Vec<api::PeerQueue>> {

@@ -36,6 +36,7 @@ use super::offline::{OfflineNode, check_listen_address, open_with_apps};
 use crate::error::NodeError;
 use crate::lifecycle::instance::{Node, NodeOptions};
 use crate::lifecycle::prepared::{LEASE_RESOURCE, PreparedNode};
+use crate::short_names::known_names;
 
 /// The number of flows or inbox messages per query and per commit.
 const PAGE_SIZE: u32 = 1_000;
@@ -383,18 +384,16 @@ pub fn other_members(node: &OfflineNode) -> Vec<X500Name> {
     members_besides(&node.prepared)
 }
 
-/// Replaces organisation names with legal names. Former members count too, so that a member that has
-/// left is not confused with another one of the same organisation.
+/// Replaces organisation names with legal names, by the same rule as the RPC API.
 pub async fn resolve_members(
     node: &PreparedNode,
     names: &[PartyName],
 ) -> Result<Vec<PartyName>, RecoveryError> {
+    // Most recoveries name nobody, and need no query.
     if names.is_empty() {
         return Ok(Vec::new());
     }
-    let mut known = members_besides(node);
-    known.extend(Departures::current(node).names);
-    known.extend(node.store.outbox_peers().await?.into_iter().map(|queue| queue.peer));
+    let known = known_names(&node.store, &node.network).await?;
     names.iter().map(|name| Ok(name.resolve(&known)?.into())).collect()
 }
 
