@@ -364,8 +364,12 @@ impl Operations<Caller> for FakeNode {
         &self,
         caller: &Caller,
         id: ClientId,
-        _: Option<FlowId>,
+        expected: Option<FlowId>,
     ) -> RpcResult<bool> {
+        let key = (id.clone(), caller.user.to_string());
+        if expected.is_some_and(|flow| self.shared.tables().by_client_id.get(&key) != Some(&flow)) {
+            return Ok(false);
+        }
         self.forget_client_id(&caller.user, id)
     }
 

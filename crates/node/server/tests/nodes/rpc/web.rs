@@ -133,7 +133,10 @@ async fn json_api_enforces_rpc_permissions() {
     assert_eq!(finished[0]["clientId"], json!("pay-1"), "{finished}");
     let as_admin = "DELETE /api/v1/admin/client-ids/pay-1";
     assert_eq!(call(&instance, as_admin, APP).await.0, 403);
-    assert_eq!(call(&instance, &delete, APP).await.1, json!(true));
+    let other_flow = flow.replace(|it: char| it.is_ascii_hexdigit(), "f");
+    let of_other_flow = format!("{delete}?flowId={other_flow}");
+    assert_eq!(call(&instance, &of_other_flow, APP).await.1, json!(false));
+    assert_eq!(call(&instance, &format!("{delete}?flowId={flow}"), APP).await.1, json!(true));
     assert_eq!(call(&instance, as_admin, OPS).await.1, json!(false));
 
     let headers = format!("{OPS}{JSON}");
