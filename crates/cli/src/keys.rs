@@ -257,7 +257,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Distrust { root, stores } => Stores::new(&stores, load)?.remove(&root)?,
         // The configuration may be invalid until it has the settings that this prints.
         Command::Generate(Generate::Rpc(arguments)) => {
-            rpc::run(&arguments, &location.base_dir_only()?)?
+            rpc::run(&arguments, &location.base_dir_without_config()?)?
         }
         Command::Generate(Generate::Firewall(arguments)) => {
             location.expect_no_file()?;

@@ -57,7 +57,7 @@ impl NodeLocation {
     }
 
     /// Like [`Self::base_dir`], for a command that reads no configuration file.
-    pub(crate) fn base_dir_only(&self) -> Result<PathBuf> {
+    pub(crate) fn base_dir_without_config(&self) -> Result<PathBuf> {
         self.expect_no_file()?;
         self.base_dir()
     }

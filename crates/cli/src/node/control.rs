@@ -29,7 +29,7 @@ pub(super) async fn stop(
     location: &NodeLocation,
     timeout_seconds: Option<u32>,
 ) -> Result<ExitCode> {
-    let base_directory = location.base_dir_only()?;
+    let base_directory = location.base_dir_without_config()?;
     let node = ControlClient::new(&base_directory);
     let started = Instant::now();
     let process = match query_node(node.stop(timeout_seconds), CONTROL_TIMEOUT).await {
@@ -98,7 +98,7 @@ fn has_exited(status: &str) -> bool {
 
 /// Promotes the running instance, and prints its report and the outcome.
 pub(super) async fn promote(location: &NodeLocation, force: bool) -> Result<ExitCode> {
-    let node = ControlClient::new(&location.base_dir_only()?);
+    let node = ControlClient::new(&location.base_dir_without_config()?);
     let outcome = query_node(node.promote(force), CONTROL_TIMEOUT).await?;
     show_report(&node).await?;
     Ok(show_outcome(outcome))
@@ -106,7 +106,7 @@ pub(super) async fn promote(location: &NodeLocation, force: bool) -> Result<Exit
 
 /// Makes the running instance hand over, and prints its report and the outcome.
 pub(super) async fn hand_over(location: &NodeLocation) -> Result<ExitCode> {
-    let node = ControlClient::new(&location.base_dir_only()?);
+    let node = ControlClient::new(&location.base_dir_without_config()?);
     let outcome = query_node(node.hand_over(), CONTROL_TIMEOUT).await?;
     let report = show_report(&node).await?;
     let is_pending = match &outcome {
@@ -122,13 +122,13 @@ pub(super) async fn change(
     location: &NodeLocation,
     change: impl AsyncFnOnce(&ControlClient) -> Result<String, ControlError>,
 ) -> Result<ExitCode> {
-    let node = ControlClient::new(&location.base_dir_only()?);
+    let node = ControlClient::new(&location.base_dir_without_config()?);
     Ok(show_outcome(query_node(change(&node), CONTROL_TIMEOUT).await?))
 }
 
 /// Prints the running instance's report and, if it can read its database, all instances.
 pub(super) async fn status(location: &NodeLocation, json: bool) -> Result<ExitCode> {
-    let node = ControlClient::new(&location.base_dir_only()?);
+    let node = ControlClient::new(&location.base_dir_without_config()?);
     if json {
         let response = query_node(node.report(), CONTROL_TIMEOUT).await??;
         let instances = query_node(node.instances(), CONTROL_TIMEOUT).await?;

@@ -72,7 +72,7 @@ const UNKNOWN: u8 = 3;
 /// after an unacknowledged recovery, 2 if unhealthy and 3 if unknown. With `liveness`, the code is 0
 /// unless the node is in transition or a restart could help.
 pub(super) async fn run(location: &NodeLocation, liveness: bool, json: bool) -> ExitCode {
-    let base = match location.base_dir_only() {
+    let base = match location.base_dir_without_config() {
         Ok(base) => base,
         Err(error) if json => {
             show!("{:#}", to_json("UNKNOWN", None, &format!("{error:#}"), None));

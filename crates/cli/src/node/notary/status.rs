@@ -10,7 +10,7 @@ use crate::node::control::{CONTROL_TIMEOUT, query_node};
 
 /// Prints the worker's status. The exit code is 0 only if the worker signs.
 pub(super) async fn run(location: &NodeLocation, json: bool) -> Result<ExitCode> {
-    let node = ControlClient::new(&location.base_dir_only()?);
+    let node = ControlClient::new(&location.base_dir_without_config()?);
     let status = query_node(node.notary_worker_status(), CONTROL_TIMEOUT).await?;
     let status = status.map_err(|error| anyhow!("no notary worker is active here: {error}"))?;
     if json {

@@ -106,7 +106,7 @@ fn shell_does_not_report_success_if_its_output_is_lost() {
 }
 
 #[test]
-fn unreadable_file_is_no_fault_of_the_ledger() {
+fn verify_exits_with_3_if_it_cannot_read_a_file() {
     let base = BaseDirectory::new("");
     base.check(&["node", "verify", "--archive", "/nonexistent"], 3, &["/nonexistent"]);
     fs::write(base.path().join("persistence.db"), "no database\n".repeat(1_000)).unwrap();
