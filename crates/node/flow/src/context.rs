@@ -538,9 +538,10 @@ impl Context {
     /// never waits for locked states, unlike [`select_states`](Self::select_states).
     ///
     /// To lock the output of a transaction that this flow has just recorded, before another flow can
-    /// select it, name it in [`LockTarget::References`]. That can still fail with
-    /// [`FlowError::Insufficient`] if the transaction was notarised. The node records such a
-    /// transaction itself if the flow is paused or slow, so that its outputs can be spent.
+    /// select it, name it in [`LockTarget::References`]. That fails with
+    /// [`FlowError::Insufficient`] only if the transaction was recorded without this flow, and the
+    /// output was taken meanwhile. An operator can complete any transaction in that way. The node
+    /// does so for one that a notary has accepted, if the flow is paused or takes over 10 seconds.
     pub async fn lock_states(
         &self,
         criteria: Criteria,

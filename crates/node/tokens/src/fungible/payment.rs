@@ -232,13 +232,13 @@ impl<K: FungibleKind> Payment<K> {
     }
 
     /// Like [`Self::pay`], with exactly the output `state` of an issuance that this flow has just
-    /// finalised. No other flow can select it first.
+    /// finalised. If that needed no notary, no other flow can select the output first. Otherwise
+    /// the payment can fail, for the reasons that [`Context::lock_states`] gives.
     pub async fn pay_issued(
         &self,
         ctx: &Context,
         state: StateRef,
     ) -> Result<Paid<K::Unit>, FlowError> {
-        // The lock fails only if an operator has completed the issuance first.
         let coins = Coins::lock_exact(ctx, &self.payer, vec![state]).await?;
         let coins = coins.ok_or_else(|| FlowError::failed("cannot lock the issued state"))?;
         self.pay_with(ctx, &coins).await
