@@ -384,7 +384,7 @@ pub fn other_members(node: &OfflineNode) -> Vec<X500Name> {
     members_besides(&node.prepared)
 }
 
-/// Replaces organisation names with legal names, by the same rule as the RPC API.
+/// Replaces organisation names with the legal names of other parties, current or former.
 pub async fn resolve_members(
     node: &PreparedNode,
     names: &[PartyName],
@@ -393,7 +393,8 @@ pub async fn resolve_members(
     if names.is_empty() {
         return Ok(Vec::new());
     }
-    let known = known_names(&node.store, &node.network).await?;
+    let mut known = known_names(&node.store, &node.network).await?;
+    known.retain(|name| *name != node.configuration.my_legal_name);
     names.iter().map(|name| Ok(name.resolve(&known)?.into())).collect()
 }
 
