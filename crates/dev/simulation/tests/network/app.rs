@@ -265,11 +265,13 @@ impl Flow for Issue {
         let outputs = [(me.clone(), self.amount)];
         let tx = build_and_sign(&ctx, &me, &[], &outputs, Submitter::Initiator).await?;
         let id = finalise(&ctx, &tx, &[]).await?.id();
-        // The step that records the coin also locks it. The history accepts a failure only if the
-        // node recorded the coin without this flow, as it does for a paused one.
+        // No other flow can take the coin first, unless the node records a notarised issuance while
+        // this flow is paused or slow. The history checks that this is the cause of a missed lock.
         let target = LockTarget::References(vec![StateRef::new(id, 0)]);
         match ctx.lock_states(Criteria::unconsumed(), target, 1).await {
-            Err(FlowError::Insufficient { .. }) => ctx.progress(LOCK_MISSED),
+            Err(FlowError::Insufficient { .. }) if tx.wire().needs_notary() => {
+                ctx.progress(LOCK_MISSED)
+            }
             locked => drop(locked?),
         }
         // A state can be read as soon as it is recorded.

@@ -75,10 +75,17 @@ pub(crate) struct NodeRecord {
     granted: BTreeMap<i64, u64>,
     /// The number of the commit that put the answer to each [`Ask`] into the inbox.
     answers: BTreeMap<u64, u64>,
-    /// For each flow with a final transaction: whether a step of that flow recorded it first.
-    has_recorded: BTreeMap<FlowId, bool>,
+    /// Who first recorded the transaction of each flow as final, and the number of that commit.
+    recordings: BTreeMap<FlowId, (Recorder, u64)>,
     /// The legal names of the members of which the node has ever stored a parcel.
     depositors: BTreeSet<String>,
+}
+
+enum Recorder {
+    /// A step of the flow that built the transaction.
+    Flow,
+    /// Any other part of the node, such as the resolver of in-flight transactions.
+    Node,
 }
 
 impl History {
@@ -105,6 +112,7 @@ impl History {
             *later = number.min(*later);
         }
         node.answers.retain(|_, stored| *stored <= number);
+        node.recordings.retain(|_, (_, recorded)| *recorded <= number);
         node.granted.retain(|_, granted| *granted <= number);
     }
 
@@ -172,7 +180,7 @@ impl History {
         let (settled, others): (Vec<_>, _) =
             changes.into_iter().partition(|change| matches!(change, Change::Settled(_)));
         let mut record = self.read();
-        record.nodes.get_mut(node).unwrap().note_recordings(&others);
+        record.nodes.get_mut(node).unwrap().note_recordings(number, &others);
         for change in others.into_iter().chain(settled.into_iter().filter(|_| !is_reset)) {
             record.apply(node, number, change);
         }
@@ -199,7 +207,7 @@ impl Record {
     }
 
     /// Returns the legal names of the nodes that have ever stored a parcel of `member`.
-    pub(crate) fn depositaries(&self, member: &str) -> BTreeSet<X500Name> {
+    pub(crate) fn workers_with_parcels_of(&self, member: &str) -> BTreeSet<X500Name> {
         let member = legal_name(member).to_string();
         let nodes = self.nodes.iter().filter(|(_, node)| node.depositors.contains(&member));
         nodes.map(|(name, _)| legal_name(name)).collect()
@@ -284,14 +292,17 @@ impl NodeRecord {
         self.covered >= number
     }
 
-    /// Updates [`Self::has_recorded`] with the changes of one commit. Every step writes its flow's row.
-    fn note_recordings(&mut self, changes: &[Change]) {
+    /// Updates [`Self::recordings`]. A commit that does not write a flow's row has no step of that
+    /// flow. Any other is taken to have one, which errs towards the stricter check.
+    fn note_recordings(&mut self, number: u64, changes: &[Change]) {
         for change in changes {
             if let Change::Transaction { transaction, is_final: true, .. } = change
                 && let Some(flow) = flow_of(transaction)
             {
                 let is_step = |it: &Change| matches!(it, Change::Flow(row) if row.id == flow);
-                self.has_recorded.entry(flow).or_insert_with(|| changes.iter().any(is_step));
+                let recorder =
+                    if changes.iter().any(is_step) { Recorder::Flow } else { Recorder::Node };
+                self.recordings.entry(flow).or_insert((recorder, number));
             }
         }
     }
@@ -300,8 +311,8 @@ impl NodeRecord {
         assert_eq!(row.hospital_reason, None, "{name} has hospitalised {row:?}");
         if row.progress.as_deref() == Some(LOCK_MISSED) {
             event!(LOCK_MISSED => "of {} on {name}", row.id);
-            let was_bypassed = self.has_recorded.get(&row.id) == Some(&false);
-            assert!(was_bypassed, "{row:?} could not lock the coin that it had recorded");
+            let is_by_node = matches!(self.recordings.get(&row.id), Some((Recorder::Node, _)));
+            assert!(is_by_node, "{row:?} could not lock the coin that it had recorded");
         }
         if let Some(token) = row.outcome.as_deref().and_then(Ask::timed_out_token)
             && let Some(stored) = self.answers.get(&token)

@@ -121,9 +121,6 @@ pub(crate) struct Node {
     pub(crate) has_lost_flows: Cell<bool>,
     /// Whether its recovery waits for other members to import their archives.
     pub(crate) lacks_archived_history: Cell<bool>,
-    /// Whether a recovery has reported a worker as unrepaired, only because this member had never
-    /// deposited with it. With an empty database, the member cannot tell that from lost deposits.
-    pub(crate) suspects_lost_deposits: Cell<bool>,
     /// Whether the node has fetched its transactions from a validating notary after all attacks.
     pub(crate) has_fetched_withheld: Cell<bool>,
     /// No process starts before this time.
@@ -247,7 +244,6 @@ impl Node {
             is_recovering: false.into(),
             has_lost_flows: false.into(),
             lacks_archived_history: Cell::default(),
-            suspects_lost_deposits: Cell::default(),
             has_fetched_withheld: false.into(),
             paused_until: Cell::default(),
             app: if is_hostile { Arc::new(HostileApp(honest)) } else { Arc::new(honest) },

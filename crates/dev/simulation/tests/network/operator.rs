@@ -49,24 +49,21 @@ pub(crate) async fn recover(node: &Node) {
 
 async fn recover_member(node: &Node) {
     let mut options = RecoveryOptions { member_timeout: MEMBER_TIMEOUT, ..Default::default() };
-    let was_empty = node.database.column::<bool>("SELECT COUNT(*) = 0 FROM transactions")[0];
-    let depositaries = node.history.read().depositaries(node.name);
+    let with_parcels = node.history.read().workers_with_parcels_of(node.name);
     loop {
         let command = async |_, offline| {
             let report = recover_node(offline, &options, &|_, _, _| {}).await;
-            if let Ok(RecoveryReport { deposits, .. }) = &report
-                && was_empty
-                && !deposits.unrepaired.is_empty()
-                && deposits.unrepaired.is_disjoint(&depositaries)
-            {
-                event!("recovery before the first deposit" => "of {}", node.name);
-                node.suspects_lost_deposits.set(true);
-            }
             report.map(|report| without_hostile_offers(node, report))
         };
         match node.run_command(command).await {
             Some(Ok(report)) if !report.can_fetch_more() => {
-                return node.lacks_archived_history.set(false);
+                // A member cannot tell a worker that it never reached from one that was emptied.
+                let unrepaired = &report.deposits.unrepaired;
+                let is_harmless = !unrepaired.is_empty() && unrepaired.is_disjoint(&with_parcels);
+                if !is_harmless || acknowledge_recovery(node).await {
+                    return node.lacks_archived_history.set(false);
+                }
+                node.stop().await;
             }
             Some(Ok(report)) => {
                 if report.members.iter().any(|member| member.archived > 0) {
@@ -89,6 +86,14 @@ async fn recover_member(node: &Node) {
         }
         sleep(random::millis(100..=1_000)).await;
     }
+}
+
+/// Tells the node that no deposits are lost, so that it accepts unknown client IDs again. Returns
+/// whether the command succeeded.
+async fn acknowledge_recovery(node: &Node) -> bool {
+    event!("acknowledgement" => "of the recovery of {}", node.name);
+    let command = async |_, options| quorate_node::acknowledge::recovery(options).await;
+    matches!(node.run_command(command).await, Some(Ok(_)))
 }
 
 /// A hostile member can list a transaction that it never supplies in full, so another attempt would

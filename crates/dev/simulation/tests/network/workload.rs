@@ -298,9 +298,8 @@ impl Workload {
         then!(victim, pay(own(), holder(bystander, own())));
         then!(bystander, pay(own(), holder(victim, account())));
         then!(victim, pay(account(), holder(bystander, own())));
-        // If the notary may have lost deposits, the member rightly refuses unknown client IDs.
-        let has_deposits = !victim.suspects_lost_deposits.get()
-            && !self.world.notary_nodes().iter().any(|it| it.has_lost_flows.get());
+        // If the notary has lost deposits, the member's recovery rightly refuses unknown client IDs.
+        let has_deposits = !self.world.notary_nodes().iter().any(|it| it.has_lost_flows.get());
         all.iter().for_each(|request| request.must_complete.set(has_deposits));
         let Some(hostile) = self.world.hostile_member() else { return };
         for kind in THEFTS {
