@@ -26,7 +26,7 @@ use crate::os::Os;
 use crate::os::database::Database;
 use crate::os::network::Network;
 use crate::os::ordering::Channel;
-use crate::os::process::Machine;
+use crate::os::process::{Machine, Process};
 use crate::random;
 use crate::template::{self, MEMBERS, NotaryKind};
 use crate::trace::event;
@@ -136,6 +136,8 @@ pub(crate) struct Instance {
     pub(crate) name: String,
     pub(crate) machine: Arc<Machine>,
     pub(crate) directory: PathBuf,
+    /// The latest process, which may be starting or dead.
+    process: RefCell<Option<Arc<Process>>>,
     running: RefCell<Option<Running>>,
 }
 
@@ -156,6 +158,11 @@ impl Instance {
 
     pub(crate) fn running(&self) -> Option<Running> {
         self.running.borrow().clone().filter(|running| running.os.process.is_alive())
+    }
+
+    /// Kills the instance's process, even if it is still starting. Its supervisor starts another.
+    pub(crate) fn restart(&self) {
+        self.process.borrow().iter().for_each(|process| process.kill());
     }
 
     pub(crate) fn is_active(&self) -> bool {
@@ -210,6 +217,7 @@ impl Node {
             Rc::new(Instance {
                 machine: if is_server { Machine::new(name.clone()) } else { host.clone() },
                 directory: directory.join(&name),
+                process: RefCell::default(),
                 running: RefCell::default(),
                 name,
             })
@@ -380,6 +388,7 @@ impl Node {
 
 /// The main function of an instance. Returns why it exits, without details that differ between runs.
 async fn serve(instance: &Instance, os: Arc<Os>, options: NodeOptions) -> &'static str {
+    instance.process.replace(Some(os.process.clone()));
     let tasks = options.tasks.clone();
     let metrics = options.metrics.clone();
     let node = match quorate_node::Node::prepare(options).await {
