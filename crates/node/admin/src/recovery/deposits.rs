@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_flow::standard::dependencies_of;
-use quorate_flow::{Audience, Deposit, Direction, Distribution, Finality, StatesToRecord};
+use quorate_flow::{Audience, Deposit, Direction, Distribution, Finality, Found, StatesToRecord};
 use quorate_identity::{DepositKey, Party, X500Name};
 use quorate_ledger::limits::MAX_ATTACHMENT_BYTES;
 use quorate_ledger::{SignedTransaction, Timestamp, TxId};
@@ -257,6 +257,7 @@ impl<'a> DepositRecovery<'a> {
             }
         }
         let held = self.holdings(deposits.iter().map(|it| it.transaction.id()).collect()).await?;
+        self.note_needed_archives(&deposits, &held).await?;
         let untagged = self.untagged(&deposits).await?;
         for deposit in deposits {
             self.ledger.note_fresh_keys(&deposit.transaction);
@@ -274,6 +275,20 @@ impl<'a> DepositRecovery<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Checks the parents of the deposits that the database already stores. An earlier run may have
+    /// recorded them, and been interrupted before its report.
+    async fn note_needed_archives(
+        &self,
+        deposits: &[Deposit],
+        held: &BTreeMap<TxId, Holding>,
+    ) -> Result<(), RecoveryError> {
+        let ids = Found { transactions: held.keys().copied().collect(), ..Found::default() };
+        let pruned = self.ledger.node.prepared.store.pruned_among(&ids).await?.transactions;
+        let is_stored = |id| held.contains_key(&id) && !pruned.contains(&id);
+        let stored = deposits.iter().map(|it| &it.transaction).filter(|it| is_stored(it.id()));
+        Ok(self.ledger.note_archived_parents(&Vec::from_iter(stored)).await?)
     }
 
     /// Returns the transactions whose client tags the database has lost, even if a member has returned

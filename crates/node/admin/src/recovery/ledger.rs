@@ -224,22 +224,25 @@ impl<'a> Ledger<'a> {
             let text = serde_json::to_string(&part).expect("a report serialises to JSON");
             unit.settings.push((report.next_part(), Some(text)));
         }
-        self.note_archived_parents(&unit.recordings).await?;
+        let recorded = Vec::from_iter(unit.recordings.iter().map(|it| &it.transaction));
+        self.note_archived_parents(&recorded).await?;
         self.writer.commit(unit).await?;
         if part.transactions.is_empty() { Ok(()) } else { report.add(&part) }
     }
 
-    /// A deposit omits the parents that the node had, and a restore may have undone their import.
-    async fn note_archived_parents(&self, recordings: &[Recording]) -> Result<(), Error> {
+    /// Notes the archives that hold parents of `stored`. A deposit omits the parents that the node had,
+    /// and a restore may have undone their import.
+    pub(super) async fn note_archived_parents(
+        &self,
+        stored: &[&SignedTransaction],
+    ) -> Result<(), Error> {
         let store = &self.node.prepared.store;
         let mut parents = quorate_flow::Found::default();
-        for recording in recordings {
-            parents
-                .transactions
-                .extend(quorate_flow::standard::dependencies_of(&recording.transaction));
+        for transaction in stored {
+            parents.transactions.extend(quorate_flow::standard::dependencies_of(transaction));
         }
-        for recording in recordings {
-            parents.transactions.remove(&recording.transaction.id());
+        for transaction in stored {
+            parents.transactions.remove(&transaction.id());
         }
         for parent in store.pruned_among(&parents).await?.transactions {
             // A dry run stores its transactions elsewhere.

@@ -271,8 +271,11 @@ async fn recovery_names_the_archive_with_a_recovered_backchain() {
     wait_until_idle([&a.client().await, &client_b]).await;
     stop_all([a, b]).await;
     put_back(&world, "PartyA", &backup);
-    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
-    assert_eq!(report.needed_archives, BTreeSet::from([files[0].path.clone()]), "{report:?}");
+    // The first run may be killed before it prints its report. The second finds nothing missing.
+    for _ in 0..2 {
+        let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+        assert_eq!(report.needed_archives, BTreeSet::from([files[0].path.clone()]), "{report:?}");
+    }
     notary.stop().await;
 }
 
