@@ -636,7 +636,7 @@ pub enum RejectionError {
     #[error(
         "message {found} of stream {} from {} does not follow message {last}, the last one in the \
          recipient's database; if that database was restored from a backup, stop its node and \
-         run `quorate node recover` (a worker of a notary cluster recovers by itself)",
+         run `quorate node recover`",
         .stream.partition, .stream.peer
     )]
     SequenceGap {
