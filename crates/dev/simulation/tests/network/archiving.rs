@@ -49,7 +49,7 @@ pub(crate) async fn watch(world: Rc<World>, node: Rc<Node>) {
             continue;
         }
         let has_tombstones = !node.database.column::<i64>(ANY_TOMBSTONE).is_empty();
-        if has_tombstones && (is_needed || random::chance(100)) {
+        if has_tombstones && (node.must_import.take() || is_needed || random::chance(100)) {
             event!("import job" => "of {}", node.name);
             let files = node.database.column::<String>("SELECT file FROM archives");
             submit(&node, Task::Import { files: files.into_iter().map(PathBuf::from).collect() })

@@ -77,6 +77,9 @@ pub(crate) struct NodeRecord {
     answers: BTreeMap<u64, u64>,
     /// Who first recorded the transaction of each flow as final, and the number of that commit.
     recordings: BTreeMap<FlowId, (Recorder, u64)>,
+    /// Each transaction and parent of which a recovery has recorded the first while the second was
+    /// only in an archive. The recovery's report asks the operator to import that.
+    archived_parents: BTreeSet<(TxId, TxId)>,
     /// The legal names of the members of which the node has ever stored a parcel.
     depositors: BTreeSet<String>,
 }
@@ -151,7 +154,7 @@ impl History {
         let is_honest = !self.read().node(node).is_hostile;
         for change in changes.iter().filter(|_| is_honest) {
             if let Change::Transaction { transaction, .. } = change {
-                check_dependencies(connection, transaction);
+                self.check_dependencies(node, writer, connection, transaction);
             }
         }
         if is_honest && changes.iter().any(|it| matches!(it, Change::Pruned)) {
@@ -159,10 +162,8 @@ impl History {
             let mut statement =
                 connection.prepare_cached("SELECT bytes FROM transactions").unwrap();
             for bytes in statement.query_map([], |row| row.get::<_, Vec<u8>>(0)).unwrap() {
-                check_dependencies(
-                    connection,
-                    &SignedTransaction::decode(&bytes.unwrap()).unwrap(),
-                );
+                let transaction = SignedTransaction::decode(&bytes.unwrap()).unwrap();
+                self.check_dependencies(node, writer, connection, &transaction);
             }
         }
         let is_reset = writer.is_command || changes.iter().any(|it| matches!(it, Change::Reset));
@@ -185,19 +186,34 @@ impl History {
             record.apply(node, number, change);
         }
     }
-}
 
-/// Checks that the parents and attachments of a stored transaction are stored too.
-fn check_dependencies(connection: &Connection, transaction: &SignedTransaction) {
-    let exists = |sql, id: &[u8]| connection.prepare_cached(sql).unwrap().exists([id]).unwrap();
-    let id = transaction.id();
-    for parent in dependencies_of(transaction) {
-        let sql = "SELECT 1 FROM transactions WHERE tx_id = ? AND status = 1";
-        assert!(exists(sql, parent.as_bytes()), "{id} is stored before its parent {parent}");
-    }
-    for attachment in transaction.wire().attachments() {
-        let sql = "SELECT 1 FROM attachments WHERE id = ?";
-        assert!(exists(sql, attachment.as_bytes()), "{id} is stored before {attachment}");
+    /// Checks that the parents and attachments of a stored transaction are stored too.
+    fn check_dependencies(
+        &self,
+        node: &str,
+        writer: &Writer<'_>,
+        connection: &Connection,
+        transaction: &SignedTransaction,
+    ) {
+        let exists = |sql, id: &[u8]| connection.prepare_cached(sql).unwrap().exists([id]).unwrap();
+        let id = transaction.id();
+        let mut record = self.read();
+        let archived_parents = &mut record.nodes.get_mut(node).unwrap().archived_parents;
+        for parent in dependencies_of(transaction) {
+            let sql = "SELECT 1 FROM transactions WHERE tx_id = ? AND status = 1";
+            if exists(sql, parent.as_bytes()) {
+                continue;
+            }
+            let sql = "SELECT 1 FROM archived_transactions WHERE tx_id = ?";
+            let is_archived = exists(sql, parent.as_bytes());
+            archived_parents.extend((is_archived && writer.is_command).then_some((id, parent)));
+            let awaits_import = is_archived && archived_parents.contains(&(id, parent));
+            assert!(awaits_import, "{id} is stored before its parent {parent}");
+        }
+        for attachment in transaction.wire().attachments() {
+            let sql = "SELECT 1 FROM attachments WHERE id = ?";
+            assert!(exists(sql, attachment.as_bytes()), "{id} is stored before {attachment}");
+        }
     }
 }
 

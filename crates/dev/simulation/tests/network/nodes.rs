@@ -121,6 +121,8 @@ pub(crate) struct Node {
     pub(crate) has_lost_flows: Cell<bool>,
     /// Whether its recovery waits for other members to import their archives.
     pub(crate) lacks_archived_history: Cell<bool>,
+    /// Whether its last recovery has named an archive of its own, and no import was started since.
+    pub(crate) must_import: Cell<bool>,
     /// Whether the node has fetched its transactions from a validating notary after all attacks.
     pub(crate) has_fetched_withheld: Cell<bool>,
     /// No process starts before this time.
@@ -252,6 +254,7 @@ impl Node {
             is_recovering: false.into(),
             has_lost_flows: false.into(),
             lacks_archived_history: Cell::default(),
+            must_import: Cell::default(),
             has_fetched_withheld: false.into(),
             paused_until: Cell::default(),
             app: if is_hostile { Arc::new(HostileApp(honest)) } else { Arc::new(honest) },

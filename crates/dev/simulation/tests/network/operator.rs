@@ -1,4 +1,4 @@
-//! The operator, who follows the runbook when a node reports a quarantine.
+//! The operator, who follows the runbook when a node reports a quarantine or a gap in messages.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -14,6 +14,9 @@ use crate::{random, template};
 
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// How often the operator reads the count of gaps. A peer resends its messages more often.
+const GAP_ALERT_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Recovers the node whenever it is quarantined. A worker of a notary cluster recovers by itself.
 pub(crate) async fn watch(node: Rc<Node>) {
     loop {
@@ -26,6 +29,29 @@ pub(crate) async fn watch(node: Rc<Node>) {
             while node.is_quarantined() && !has_quarantine_flag(&node) {
                 sleep(random::millis(100..=200)).await;
             }
+        }
+    }
+}
+
+/// Recovers a restored worker whose peer's messages keep having a gap. If the lost commits had only
+/// acknowledged messages, no witness proves the loss, and the worker does not recover by itself.
+pub(crate) async fn watch_gaps(node: Rc<Node>) {
+    let mut before = 0.0;
+    loop {
+        sleep(GAP_ALERT_INTERVAL).await;
+        let running = node.instances.iter().filter_map(|instance| instance.running());
+        let families = Vec::from_iter(running.flat_map(|it| it.metrics.gather()));
+        let gaps = families.iter().filter(|it| it.name() == "quorate_p2p_sequence_gaps_total");
+        let now: f64 =
+            gaps.flat_map(|it| it.get_metric()).map(|it| it.get_counter().get_value()).sum();
+        let persists = before > 0.0 && now > before;
+        before = now;
+        if persists && node.has_lost_flows.get() && !node.is_recovering.replace(true) {
+            event!("lasting gap" => "in the messages to {}", node.name);
+            node.stop().await;
+            recover_member(&node).await;
+            node.is_stopped.set(false);
+            node.is_recovering.set(false);
         }
     }
 }
@@ -57,6 +83,7 @@ async fn recover_member(node: &Node) {
         };
         match node.run_command(command).await {
             Some(Ok(report)) if !report.can_fetch_more() => {
+                node.must_import.set(!report.needed_archives.is_empty());
                 // A member cannot tell a worker that it never reached from one that was emptied.
                 let unrepaired = &report.deposits.unrepaired;
                 let is_harmless = !unrepaired.is_empty() && unrepaired.is_disjoint(&with_parcels);

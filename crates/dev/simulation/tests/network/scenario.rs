@@ -11,7 +11,7 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::faults::{self, Faults};
-use crate::nodes::{Node, World};
+use crate::nodes::{Node, Role, World};
 use crate::oracle::{self, Pending};
 use crate::os::database::Snapshot;
 use crate::trace::{self, SIMULATED_MILLIS, event};
@@ -55,6 +55,9 @@ pub(crate) async fn run(templates: &Path, directory: &Path) {
     join_all(world.nodes.iter().map(Node::start)).await;
     for node in &world.nodes {
         spawn_local(operator::watch(node.clone()));
+        if node.role == Role::Worker {
+            spawn_local(operator::watch_gaps(node.clone()));
+        }
     }
     scenario
         .wait_until("the nodes have started", async || oracle::check_health(&world).await)
