@@ -1,5 +1,6 @@
 //! Puts archived history back into the database that has pruned it. An import is idempotent.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -41,12 +42,29 @@ pub(crate) async fn import(run: &Run<'_>, paths: &[PathBuf]) -> Result<JobState>
     for path in paths {
         files.push(identify(run, path).await?);
     }
-    // A transaction is archived before its parents, or together with them. Importing the newest
-    // archive first therefore restores parents before their children.
-    files.sort_by_key(|file| file.number);
+    // A transaction is normally archived before its parents, or together with them. Importing the
+    // newest archive first therefore restores parents before their children.
+    files.sort_by_key(|file| Reverse(file.number));
     let mut outcome = Outcome::default();
-    for file in files.iter().rev() {
-        Box::pin(import_file(run, file, &mut outcome)).await?;
+    // But a recovery can record a child of an archived transaction, so a file may need an older one.
+    loop {
+        let restored_before = outcome.restored;
+        let mut postponed = Vec::new();
+        let mut first_error = None;
+        for file in files {
+            match Box::pin(import_file(run, &file, &mut outcome)).await {
+                Err(error @ ArchiveError::MissingParent { .. }) => {
+                    first_error.get_or_insert(error);
+                    postponed.push(file);
+                }
+                result => result?,
+            }
+        }
+        match first_error {
+            None => break,
+            Some(error) if outcome.restored == restored_before => return Err(error),
+            Some(_) => files = postponed,
+        }
     }
     let forgeries = outcome.forgeries.len() as u64;
     Ok(JobState::Imported { transactions: outcome.restored, forgeries })

@@ -367,6 +367,11 @@ async fn maintenance_window_archives() {
 /// Records a chain of `length` transactions that share an attachment. Each has a vault state that
 /// the next one consumes. The last one has no output.
 async fn record_chain(store: &Store, length: u32) {
+    record_end_of_chain(store, 0, length).await;
+}
+
+/// Like [`record_chain`], but omits the first `skipped` transactions.
+async fn record_end_of_chain(store: &Store, skipped: u32, length: u32) {
     let [owner, notary_key] = [1, 2].map(|seed| KeyPair::ed25519_from_seed(&[seed; 32]));
     let notary = Party::new(name("Notary"), notary_key.public().clone());
     let state = TransactionState {
@@ -394,6 +399,9 @@ async fn record_chain(store: &Store, length: u32) {
         let unsigned = SignedTransaction::unsigned(builder.build([1; 32]).unwrap());
         let transaction = unsigned.sign(&owner).unwrap().sign(&notary_key).unwrap();
         last = Some(transaction.clone());
+        if number <= skipped {
+            continue;
+        }
         unit.recordings.push(Recording {
             transaction,
             states: StatesToRecord::AllVisible,
@@ -527,6 +535,22 @@ async fn import_needs_the_archives_with_the_backchain() {
 
     assert_contains(&import(&world, "PartyA", &child).await.unwrap_err(), &parent[0].path);
     assert_eq!(import(&world, "PartyA", &[child, parent].concat()).await, Ok(4));
+    a.stop().await;
+}
+
+/// A recovery can record a transaction whose parent is archived, and a later job can archive it too.
+#[tokio::test(flavor = "multi_thread")]
+async fn import_accepts_a_child_that_was_archived_after_its_parent() {
+    let (world, store) = node_with_chain(false, 2).await;
+    let a = world.start("PartyA").await;
+    let parent = archive(&world, "PartyA").await;
+    a.stop().await;
+    record_end_of_chain(&store, 1, 3).await;
+    let a = world.start("PartyA").await;
+    let child = archive(&world, "PartyA").await;
+
+    assert_contains(&import(&world, "PartyA", &child).await.unwrap_err(), &parent[0].path);
+    assert_eq!(import(&world, "PartyA", &[parent, child].concat()).await, Ok(4));
     a.stop().await;
 }
 
