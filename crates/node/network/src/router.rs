@@ -504,8 +504,8 @@ impl MessageRouter {
                 gaps.with_label_values(&[from.as_str()]).inc();
                 tracing::error!(peer = %from, error = %reason,
                     "a peer's messages have a gap, so either the peer is faulty or this node's \
-                     database has lost messages; if it was restored or failed over, and this error \
-                     continues, run `quorate node recover --take-over`");
+                     database has lost messages; if it was restored or failed over, run \
+                     `quorate node recover --take-over`");
             }
             return DeliveryError::permanent(reason);
         }

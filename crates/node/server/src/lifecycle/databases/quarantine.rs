@@ -253,8 +253,9 @@ impl PreparedNode {
             "this worker has already reset its database once; stop any process that runs from a \
              copy of its directory, and then restart the worker"
         } else if self.configuration.notary_ordering().is_some() {
-            "a worker of a notary cluster recovers by itself, once after each start; only a \
-             worker that has held vault states needs `quorate node recover`"
+            "a worker of a notary cluster recovers by itself, once after each start; a \
+             worker that has held vault states needs `quorate node recover`, and so does one on \
+             which that command was interrupted"
         } else if self.configuration.database.auto_recover_after.is_some() {
             "run `quorate node recover`, or bring back the latest copy of the database. After a \
              loss of commits, database.autoRecoverAfter starts a recovery that cannot be undone, \
