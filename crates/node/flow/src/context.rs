@@ -538,10 +538,9 @@ impl Context {
     /// never waits for locked states, unlike [`select_states`](Self::select_states).
     ///
     /// To lock the output of a transaction that this flow has just recorded, before another flow can
-    /// select it, name it in [`LockTarget::References`]. That fails with
-    /// [`FlowError::Insufficient`] only if the transaction was recorded without this flow, and the
-    /// output was taken meanwhile. An operator can complete any transaction in that way. The node
-    /// does so for one that a notary has accepted, if the flow is paused or takes over 10 seconds.
+    /// select it, name it in [`LockTarget::References`]. Another flow can come first only if the
+    /// transaction was completed without this one. An operator can do that for any transaction. The
+    /// node does it once a notary has signed, if the flow is paused or takes more than 10 seconds.
     pub async fn lock_states(
         &self,
         criteria: Criteria,

@@ -257,7 +257,7 @@ impl<'a> DepositRecovery<'a> {
             }
         }
         let held = self.holdings(deposits.iter().map(|it| it.transaction.id()).collect()).await?;
-        self.note_needed_archives(&deposits, &held).await?;
+        self.check_stored_parents(&deposits, &held).await?;
         let untagged = self.untagged(&deposits).await?;
         for deposit in deposits {
             self.ledger.note_fresh_keys(&deposit.transaction);
@@ -279,7 +279,7 @@ impl<'a> DepositRecovery<'a> {
 
     /// Checks the parents of the deposits that the database already stores. An earlier run may have
     /// recorded them, and been interrupted before its report.
-    async fn note_needed_archives(
+    async fn check_stored_parents(
         &self,
         deposits: &[Deposit],
         held: &BTreeMap<TxId, Holding>,

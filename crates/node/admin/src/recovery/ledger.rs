@@ -230,19 +230,19 @@ impl<'a> Ledger<'a> {
         if part.transactions.is_empty() { Ok(()) } else { report.add(&part) }
     }
 
-    /// Notes the archives that hold parents of `stored`. A deposit omits the parents that the node had,
-    /// and a restore may have undone their import.
+    /// Notes the archives that hold parents of `children`. A deposit omits the parents that the node
+    /// had, and a restore may have undone their import.
     pub(super) async fn note_archived_parents(
         &self,
-        stored: &[&SignedTransaction],
+        children: &[&SignedTransaction],
     ) -> Result<(), Error> {
         let store = &self.node.prepared.store;
         let mut parents = quorate_flow::Found::default();
-        for transaction in stored {
-            parents.transactions.extend(quorate_flow::standard::dependencies_of(transaction));
+        for child in children {
+            parents.transactions.extend(quorate_flow::standard::dependencies_of(child));
         }
-        for transaction in stored {
-            parents.transactions.remove(&transaction.id());
+        for child in children {
+            parents.transactions.remove(&child.id());
         }
         for parent in store.pruned_among(&parents).await?.transactions {
             // A dry run stores its transactions elsewhere.

@@ -232,8 +232,8 @@ impl<K: FungibleKind> Payment<K> {
     }
 
     /// Like [`Self::pay`], with exactly the output `state` of an issuance that this flow has just
-    /// finalised. If that needed no notary, no other flow can select the output first. Otherwise
-    /// the payment can fail, for the reasons that [`Context::lock_states`] gives.
+    /// finalised. No other flow can select it first, unless an operator or the node has completed the
+    /// issuance for this flow. See [`Context::lock_states`].
     pub async fn pay_issued(
         &self,
         ctx: &Context,
