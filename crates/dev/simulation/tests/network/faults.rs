@@ -361,6 +361,7 @@ pub(crate) async fn restore(node: &Node, snapshot: &Snapshot, loses_marks: bool)
     let commit = snapshot.last_commit;
     event!("restore" => "of {} to commit {commit}, without marks: {loses_marks}", node.name);
     node.database.restore(snapshot);
+    node.has_lost_marks.update(|before| before || loses_marks);
     for instance in node.instances.iter().filter(|_| loses_marks) {
         let _ = std::fs::remove_file(instance.mark());
     }

@@ -77,8 +77,8 @@ pub(crate) struct NodeRecord {
     answers: BTreeMap<u64, u64>,
     /// Who first recorded the transaction of each flow as final, and the number of that commit.
     recordings: BTreeMap<FlowId, (Recorder, u64)>,
-    /// Each transaction and parent of which a recovery has recorded the first while the second was
-    /// only in an archive. The recovery's report asks the operator to import that.
+    /// The (child, parent) pairs where a command recorded the child while the parent was only in an
+    /// archive. A recovery does that, and asks the operator to import the archive.
     archived_parents: BTreeSet<(TxId, TxId)>,
     /// The legal names of the members of which the node has ever stored a parcel.
     depositors: BTreeSet<String>,
@@ -206,7 +206,9 @@ impl History {
             }
             let sql = "SELECT 1 FROM archived_transactions WHERE tx_id = ?";
             let is_archived = exists(sql, parent.as_bytes());
-            archived_parents.extend((is_archived && writer.is_command).then_some((id, parent)));
+            if is_archived && writer.is_command {
+                archived_parents.insert((id, parent));
+            }
             let awaits_import = is_archived && archived_parents.contains(&(id, parent));
             assert!(awaits_import, "{id} is stored before its parent {parent}");
         }
@@ -308,8 +310,8 @@ impl NodeRecord {
         self.covered >= number
     }
 
-    /// Updates [`Self::recordings`]. A commit that does not write a flow's row has no step of that
-    /// flow. Any other is taken to have one, which errs towards the stricter check.
+    /// Updates [`Self::recordings`]. A commit that also writes the flow's row counts as its step. If
+    /// that is a coincidence, the check of a missed lock is too strict, but never too lax.
     fn note_recordings(&mut self, number: u64, changes: &[Change]) {
         for change in changes {
             if let Change::Transaction { transaction, is_final: true, .. } = change

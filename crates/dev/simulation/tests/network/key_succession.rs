@@ -81,5 +81,5 @@ async fn inform(instance: &Instance, successions: &[u8]) {
     event!("{} gets the key succession", instance.name);
     fs::write(file, successions).unwrap();
     // Only a start reads the file.
-    instance.restart();
+    instance.kill();
 }

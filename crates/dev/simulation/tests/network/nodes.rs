@@ -119,6 +119,8 @@ pub(crate) struct Node {
     pub(crate) is_recovering: Cell<bool>,
     /// Whether a kill, a rollback or a recovery may have ended any of its flows.
     pub(crate) has_lost_flows: Cell<bool>,
+    /// Whether a restore has deleted its high-water marks.
+    pub(crate) has_lost_marks: Cell<bool>,
     /// Whether its recovery waits for other members to import their archives.
     pub(crate) lacks_archived_history: Cell<bool>,
     /// Whether its last recovery has named an archive of its own, and no import was started since.
@@ -163,7 +165,7 @@ impl Instance {
     }
 
     /// Kills the instance's process, even if it is still starting. Its supervisor starts another.
-    pub(crate) fn restart(&self) {
+    pub(crate) fn kill(&self) {
         self.process.borrow().iter().for_each(|process| process.kill());
     }
 
@@ -253,6 +255,7 @@ impl Node {
             is_stopped: false.into(),
             is_recovering: false.into(),
             has_lost_flows: false.into(),
+            has_lost_marks: Cell::default(),
             lacks_archived_history: Cell::default(),
             must_import: Cell::default(),
             has_fetched_withheld: false.into(),

@@ -33,8 +33,8 @@ pub(crate) async fn watch(node: Rc<Node>) {
     }
 }
 
-/// Recovers a restored worker whose peer's messages keep having a gap. If the lost commits had only
-/// acknowledged messages, no witness proves the loss, and the worker does not recover by itself.
+/// Recovers a worker that has lost its marks, if a gap in a peer's messages lasts. If the lost commits
+/// had only received messages, no witness proves the loss, and the worker does not recover by itself.
 pub(crate) async fn watch_gaps(node: Rc<Node>) {
     let mut before = 0.0;
     loop {
@@ -46,10 +46,10 @@ pub(crate) async fn watch_gaps(node: Rc<Node>) {
             gaps.flat_map(|it| it.get_metric()).map(|it| it.get_counter().get_value()).sum();
         let persists = before > 0.0 && now > before;
         before = now;
-        if persists && node.has_lost_flows.get() && !node.is_recovering.replace(true) {
+        if persists && node.has_lost_marks.get() && !node.is_recovering.replace(true) {
             event!("lasting gap" => "in the messages to {}", node.name);
             node.stop().await;
-            recover_member(&node).await;
+            recover_ledger(&node).await;
             node.is_stopped.set(false);
             node.is_recovering.set(false);
         }
@@ -65,7 +65,7 @@ pub(crate) async fn recover(node: &Node) {
     // A failover without synchronous replication quarantines a notary even if nothing is lost.
     node.has_lost_flows.set(true);
     match node.role {
-        Role::Member => recover_member(node).await,
+        Role::Member => recover_ledger(node).await,
         Role::Notary => recover_notary(node).await,
         Role::Worker => {}
     }
@@ -73,7 +73,8 @@ pub(crate) async fn recover(node: &Node) {
     event!("recovery" => "of {} is complete", node.name);
 }
 
-async fn recover_member(node: &Node) {
+/// Runs `quorate node recover`, which is for every node that is not a notary with its own spent states.
+async fn recover_ledger(node: &Node) {
     let mut options = RecoveryOptions { member_timeout: MEMBER_TIMEOUT, ..Default::default() };
     let with_parcels = node.history.read().workers_with_parcels_of(node.name);
     loop {
