@@ -16,10 +16,17 @@ async fn reject_writes(db: &Db) {
     let name = &db.name;
     let read_only = format!("ALTER DATABASE {name} SET default_transaction_read_only = on");
     db.run_sql(&read_only).await;
-    // Existing sessions keep their old settings.
+    // Existing sessions keep their old settings. Wait until they have ended, because a commit that
+    // is sent meanwhile is in doubt, and a read-only database cannot settle it.
     db.run_sql(
-        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-         WHERE datname = current_database() AND pid <> pg_backend_pid()",
+        "DO $$ DECLARE old INTEGER[] := ARRAY(SELECT pid FROM pg_stat_activity
+             WHERE datname = current_database() AND pid <> pg_backend_pid());
+         BEGIN
+             PERFORM pg_terminate_backend(pid) FROM unnest(old) AS pid;
+             WHILE EXISTS (SELECT FROM pg_stat_activity WHERE pid = ANY(old)) LOOP
+                 PERFORM pg_sleep(0.01), pg_stat_clear_snapshot();
+             END LOOP;
+         END $$",
     )
     .await;
 }
