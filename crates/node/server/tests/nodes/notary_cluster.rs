@@ -10,7 +10,7 @@ use quorate_identity::{SealingKey, SecureHash};
 use quorate_ledger::StateRef;
 use quorate_node::{LogConnector, NodeError};
 use quorate_node_admin::notary::{self, Acceptance, NotaryCommandError, snapshot};
-use quorate_node_admin::recovery::{RecoveryOptions, recover_node};
+use quorate_node_admin::recovery::{RecoveryOptions, Start, recover_node};
 use quorate_node_network::peer_queries::PendingQueries;
 use quorate_notary::cluster::{
     Checkpoint, INDEX_DIRECTORY, Log, LogBlock, LogError, LogPosition, find_spent_state,
@@ -24,10 +24,12 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use crate::hostile_submitter::{has_transaction, wait_for_copy_warning};
+use crate::ledger_recovery::edit_database;
 use crate::metrics::assert_cluster_metrics;
 use crate::notary_recovery::command;
 use crate::notary_retirement::{retire, retire_as_closed};
 use crate::rollback::{BACK_UP, RESTORE, replace_database};
+use crate::witnesses::{SKIP_NUMBERS, SPREAD_INBOUND, SPREAD_OUTBOUND, wait_for_gap_from_a};
 use crate::world::*;
 
 /// A channel that cuts one block per record.
@@ -159,7 +161,7 @@ async fn stopped_worker_retires_with_its_history_and_never_starts_again() {
     let empty = hex::encode(Checkpoint::initial(quorate_storage::HistoryHead::EMPTY).encode());
     let loss =
         format!("DELETE FROM notary_history; UPDATE notary_replica SET checkpoint = x'{empty}'");
-    crate::ledger_recovery::edit_database(world, "One", &loss).await;
+    edit_database(world, "One", &loss).await;
     assert_contains(&retire(world, "One", false).await.unwrap_err(), "its database lacks");
     stop_all(members).await;
     let configuration = load_configuration(&world.directory("One"));
@@ -590,6 +592,35 @@ async fn worker_with_a_vault_waits_for_the_operator() {
     assert_eq!(balance(&one.client().await).await, 400);
     wait_until_agreed(&[&one, &two], 1).await;
     stop_all([a, one, two]).await;
+}
+
+/// A worker sees such a gap if it has lost its mark, and commits that had only received messages.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `wiped_worker_rejoins_and_refuses_double_spend` without evidence"]
+async fn recovery_ends_a_gap_in_the_messages_to_a_running_worker() {
+    let cluster = Cluster::on_sqlite().await;
+    let world = &cluster.world;
+    let (one, a) = tokio::join!(cluster.start("One"), world.start("PartyA"));
+    ask(&a.client().await, "One").await;
+    stop_all([a, one]).await;
+    edit_database(world, "One", SPREAD_INBOUND).await;
+    edit_database(world, "PartyA", &format!("{SPREAD_OUTBOUND}; {SKIP_NUMBERS}")).await;
+    let (one, two) = tokio::join!(cluster.start("One"), cluster.start("Two"));
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    start_flow(&client, "test.Ask", json!({ "peer": name("One"), "millis": 1 })).await;
+    wait_for_gap_from_a(&one).await;
+
+    let mut command = world.node_options("One");
+    // Otherwise the command would take the running instance in this process for itself.
+    command.configuration.mutual_exclusion.machine_name = "command".to_owned();
+    let options = RecoveryOptions { start: Start::TakingOver, ..RecoveryOptions::default() };
+    recover_node(command, &options, &|_, _, _| {}).await.unwrap();
+    wait_until_agreed(&[&one, &two], 0).await;
+    two.stop().await;
+    issue(&client, "10").await;
+    pay(&client, "1", "PartyA").await.unwrap();
+    stop_all([a, one]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,13 +17,25 @@ use crate::world::*;
 
 /// These copy a node's only stream of one direction to all partitions. A flow's partition is random,
 /// and only a stream that the receiver knows can have a gap.
-const SPREAD_OUTBOUND: &str = "INSERT INTO outbound_streams
+pub(crate) const SPREAD_OUTBOUND: &str = "INSERT INTO outbound_streams
     SELECT s.peer, p.id, s.epoch, s.last_sequence, s.by_non_owner
     FROM outbound_streams s, partitions p WHERE p.id <> s.partition_id";
-const SPREAD_INBOUND: &str = "INSERT INTO inbound_streams
+pub(crate) const SPREAD_INBOUND: &str = "INSERT INTO inbound_streams
     SELECT s.peer, p.id, s.last_number, s.epoch, s.sequence, s.resumes, s.witness, s.by_non_owner,
         s.stored_at, s.run_connection, s.run_start
     FROM inbound_streams s, partitions p WHERE p.id <> s.partition_id";
+
+/// Makes the node's next messages have a gap.
+pub(crate) const SKIP_NUMBERS: &str =
+    "DELETE FROM outbox; UPDATE outbound_streams SET last_sequence = last_sequence + 10";
+
+pub(crate) async fn wait_for_gap_from_a(node: &ActiveNode) {
+    until("the gap is counted", async || {
+        let (_, metrics) = http(node.operations, "GET", "/metrics", None, "").await;
+        metrics.contains("quorate_p2p_sequence_gaps_total{peer=\"O=PartyA")
+    })
+    .await;
+}
 
 /// Copies the base directory of a stopped node, including its database.
 fn back_up(world: &TestNetwork, organisation: &str) -> tempfile::TempDir {
@@ -196,15 +208,10 @@ async fn invented_sequence_gap_is_only_counted() {
     stop_all([a, b]).await;
     world.sql("PartyA", SPREAD_OUTBOUND).await;
     edit_database(&world, "PartyB", SPREAD_INBOUND).await;
-    let skip = "DELETE FROM outbox; UPDATE outbound_streams SET last_sequence = last_sequence + 10";
-    world.sql("PartyA", skip).await;
+    world.sql("PartyA", SKIP_NUMBERS).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     start_flow(&a.client().await, "test.Ask", request_to_b()).await;
-    until("the gap is counted", async || {
-        let (_, metrics) = http(b.operations, "GET", "/metrics", None, "").await;
-        metrics.contains("quorate_p2p_sequence_gaps_total{peer=\"O=PartyA")
-    })
-    .await;
+    wait_for_gap_from_a(&b).await;
     run_ok(&b.client().await, "test.Nap", json!({ "millis": 1 })).await;
     assert_eq!(http(b.operations, "GET", "/healthz", None, "").await.0, 200);
     stop_all([a, b]).await;
