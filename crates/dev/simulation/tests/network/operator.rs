@@ -49,7 +49,7 @@ pub(crate) async fn watch_gaps(node: Rc<Node>) {
         if persists && node.has_lost_marks.get() && !node.is_recovering.replace(true) {
             event!("lasting gap" => "in the messages to {}", node.name);
             node.stop().await;
-            recover_ledger(&node).await;
+            run_node_recover(&node).await;
             node.is_stopped.set(false);
             node.is_recovering.set(false);
         }
@@ -65,7 +65,7 @@ pub(crate) async fn recover(node: &Node) {
     // A failover without synchronous replication quarantines a notary even if nothing is lost.
     node.has_lost_flows.set(true);
     match node.role {
-        Role::Member => recover_ledger(node).await,
+        Role::Member => run_node_recover(node).await,
         Role::Notary => recover_notary(node).await,
         Role::Worker => {}
     }
@@ -74,7 +74,7 @@ pub(crate) async fn recover(node: &Node) {
 }
 
 /// Runs `quorate node recover`, which is for every node that is not a notary with its own spent states.
-async fn recover_ledger(node: &Node) {
+async fn run_node_recover(node: &Node) {
     let mut options = RecoveryOptions { member_timeout: MEMBER_TIMEOUT, ..Default::default() };
     let with_parcels = node.history.read().workers_with_parcels_of(node.name);
     loop {

@@ -257,7 +257,7 @@ impl<'a> DepositRecovery<'a> {
             }
         }
         let held = self.holdings(deposits.iter().map(|it| it.transaction.id()).collect()).await?;
-        self.check_stored_parents(&deposits, &held).await?;
+        self.note_archives_for_stored_deposits(&deposits, &held).await?;
         let untagged = self.untagged(&deposits).await?;
         for deposit in deposits {
             self.ledger.note_fresh_keys(&deposit.transaction);
@@ -277,9 +277,9 @@ impl<'a> DepositRecovery<'a> {
         Ok(())
     }
 
-    /// Checks the parents of the deposits that the database already stores. An earlier run may have
-    /// recorded them, and been interrupted before its report.
-    async fn check_stored_parents(
+    /// Notes the archives that hold parents of the deposits which the database already stores. An earlier
+    /// run may have recorded those deposits, and been interrupted before its report.
+    async fn note_archives_for_stored_deposits(
         &self,
         deposits: &[Deposit],
         held: &BTreeMap<TxId, Holding>,
