@@ -33,7 +33,7 @@ pub struct Archiver {
     pub store: Store,
     /// A writer of this instance.
     pub writer: Writer,
-    /// This instance's audit, which keeps an import from adding forgeries.
+    /// This instance's audit, which tells an import which transactions are forgeries.
     pub forgeries: Arc<Forgeries>,
     /// Times the pauses.
     pub clock: Clock,

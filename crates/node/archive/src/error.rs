@@ -50,7 +50,10 @@ pub enum ArchiveError {
     )]
     UnknownArchive(PathBuf),
     /// A transaction's backchain is in an archive that has not been imported.
-    #[error("transaction {parent} must be imported first; add {file} to the command")]
+    #[error(
+        "some transactions were not imported, because their backchain includes transaction \
+         {parent}; add {file} to the command"
+    )]
     MissingParent {
         /// The missing transaction.
         parent: TxId,

@@ -1,7 +1,7 @@
 //! Puts archived history back into the database that has pruned it. An import is idempotent.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use quorate_flow::standard::dependencies_of;
@@ -19,11 +19,16 @@ use crate::job::JobState;
 use crate::reader::Reader;
 use crate::run::Run;
 
+/// The number of stored transactions that are loaded at once. Each may have several megabytes.
+const PAGE_SIZE: u32 = 16;
+
 /// A file that the database knows.
 struct KnownFile<'a> {
     path: &'a Path,
     /// The number of the archive in the database.
     number: u64,
+    /// The path to which the archive was written.
+    original_path: String,
     /// The running checksum after each batch. The file can be replaced or overwritten at any time, so
     /// a batch is imported only if that checksum is unchanged.
     checksums: Vec<SecureHash>,
@@ -33,8 +38,18 @@ struct KnownFile<'a> {
 #[derive(Default)]
 struct Outcome {
     restored: u64,
-    /// The transactions that were left out.
-    forgeries: BTreeSet<TxId>,
+    /// The forgeries in the files, each with its parents.
+    forgeries: BTreeMap<TxId, BTreeSet<TxId>>,
+    /// The forgeries that must be imported. See [`forged_ancestors`].
+    needed_forgeries: BTreeSet<TxId>,
+}
+
+/// The transactions that one pass over the files has left for the next, because an ancestor is only in an archive.
+#[derive(Default)]
+struct Postponed {
+    count: u64,
+    /// The original path of each such archive, and one of the ancestors that it holds.
+    needed_files: BTreeMap<String, TxId>,
 }
 
 pub(crate) async fn import(run: &Run<'_>, paths: &[PathBuf]) -> Result<JobState> {
@@ -46,28 +61,77 @@ pub(crate) async fn import(run: &Run<'_>, paths: &[PathBuf]) -> Result<JobState>
     // newest archive first therefore restores parents before their children.
     files.sort_by_key(|file| Reverse(file.number));
     let mut outcome = Outcome::default();
-    // But a recovery can record a child of an archived transaction, so a file may need an older one.
-    loop {
-        let restored_before = outcome.restored;
-        let mut postponed = Vec::new();
-        let mut first_error = None;
-        for file in files {
-            match Box::pin(import_file(run, &file, &mut outcome)).await {
-                Err(error @ ArchiveError::MissingParent { .. }) => {
-                    first_error.get_or_insert(error);
-                    postponed.push(file);
-                }
-                result => result?,
+    let mut missing_file = import_files(run, &files, &mut outcome).await?;
+    outcome.needed_forgeries = forged_ancestors(run, &outcome.forgeries).await?;
+    if !outcome.needed_forgeries.is_empty() {
+        missing_file = import_files(run, &files, &mut outcome).await?;
+    }
+    if let Some((file, parent)) = missing_file {
+        return Err(ArchiveError::MissingParent { parent, file });
+    }
+    let ids = Vec::from_iter(outcome.forgeries.into_keys());
+    let left_out = ids.len() - run.store.final_transaction_sizes(&ids).await?.len();
+    Ok(JobState::Imported { transactions: outcome.restored, forgeries: left_out as u64 })
+}
+
+/// Reads the files again while that helps. A recovery can record a child of an archived transaction, so
+/// two files may need each other. Returns an entry of [`Postponed::needed_files`] if a file is missing.
+async fn import_files(
+    run: &Run<'_>,
+    files: &[KnownFile<'_>],
+    outcome: &mut Outcome,
+) -> Result<Option<(String, TxId)>> {
+    let mut unfinished = Vec::from_iter(files);
+    let mut previous_count = u64::MAX;
+    while !unfinished.is_empty() {
+        let mut postponed = Postponed::default();
+        for file in std::mem::take(&mut unfinished) {
+            let count_before = postponed.count;
+            Box::pin(import_file(run, file, outcome, &mut postponed)).await?;
+            if postponed.count > count_before {
+                unfinished.push(file);
             }
         }
-        match first_error {
-            None => break,
-            Some(error) if outcome.restored == restored_before => return Err(error),
-            Some(_) => files = postponed,
+        if postponed.count >= previous_count {
+            // Prefer a file that is not in the command.
+            let is_given = |path: &String| files.iter().any(|it| it.original_path == *path);
+            return Ok(postponed.needed_files.into_iter().min_by_key(|(path, _)| is_given(path)));
         }
+        previous_count = postponed.count;
     }
-    let forgeries = outcome.forgeries.len() as u64;
-    Ok(JobState::Imported { transactions: outcome.restored, forgeries })
+    Ok(None)
+}
+
+/// Returns the `forgeries` that stored transactions descend from, but that are not stored themselves. The
+/// audit reads no archive, so it finds those descendants only if their ancestors are imported.
+async fn forged_ancestors(
+    run: &Run<'_>,
+    forgeries: &BTreeMap<TxId, BTreeSet<TxId>>,
+) -> Result<BTreeSet<TxId>> {
+    let mut ancestors = BTreeSet::new();
+    let mut after = None;
+    while ancestors.len() < forgeries.len() {
+        let listed = run.store.transactions_to_deposit(after, PAGE_SIZE).await?;
+        let ids = Vec::from_iter(listed.into_iter().map(|it| it.id));
+        let Some(&last) = ids.last() else { break };
+        after = Some(last);
+        let page = run.store.transactions(&ids).await?;
+        let mut parents =
+            Vec::from_iter(page.values().flat_map(|it| dependencies_of(&it.transaction)));
+        while let Some(id) = parents.pop() {
+            if let Some(grandparents) = forgeries.get(&id)
+                && !ancestors.contains(&id)
+                && run.store.final_transaction_sizes(&[id]).await?.is_empty()
+            {
+                ancestors.insert(id);
+                parents.extend(grandparents);
+            }
+        }
+        // The IDs are hashes in ascending order.
+        let percent = u64::from(last.as_bytes()[0]) * 100 / 256;
+        run.pacer.step("Looking for children of forgeries (%)", percent, 100).await;
+    }
+    Ok(ancestors)
 }
 
 /// The checksum authenticates the file, including what its signatures do not cover.
@@ -78,23 +142,31 @@ async fn identify<'a>(run: &Run<'_>, path: &'a Path) -> Result<KnownFile<'a>> {
         checksums.push(batch.checksum);
         run.pacer.step("Checking a file (bytes)", batch.end, reader.size).await;
     }
-    let number = run.store.archive_number(checksums.last().unwrap_or(&SecureHash::ZERO)).await?;
-    let number = number.ok_or_else(|| ArchiveError::UnknownArchive(path.to_owned()))?;
-    Ok(KnownFile { path, number, checksums })
+    let archive = run.store.find_archive(checksums.last().unwrap_or(&SecureHash::ZERO)).await?;
+    let (number, original_path) =
+        archive.ok_or_else(|| ArchiveError::UnknownArchive(path.to_owned()))?;
+    Ok(KnownFile { path, number, original_path, checksums })
 }
 
-async fn import_file(run: &Run<'_>, file: &KnownFile<'_>, outcome: &mut Outcome) -> Result<()> {
+async fn import_file(
+    run: &Run<'_>,
+    file: &KnownFile<'_>,
+    outcome: &mut Outcome,
+    postponed: &mut Postponed,
+) -> Result<()> {
     let mut reader = Reader::open(file.path).await?;
     let mut draft = None;
     for checksum in &file.checksums {
         let batch = reader.next_batch().await?.filter(|it| it.checksum == *checksum);
         let batch = batch.ok_or_else(|| file_error(file.path)(FileError::Changed))?;
-        let genuine = without_forgeries(run, batch.transactions, &mut outcome.forgeries).await?;
-        check_parents(run.store, &genuine).await?;
+        let wanted = without_unneeded_forgeries(run, batch.transactions, outcome).await?;
+        let ready = postpone_if_ancestor_is_missing(run.store, wanted, postponed).await?;
         for piece in batch.attachments {
             import_piece(run.store, run.writer, &mut draft, piece).await?;
         }
-        outcome.restored += Box::pin(restore(run, genuine)).await?;
+        if !ready.is_empty() {
+            outcome.restored += Box::pin(restore(run, ready)).await?;
+        }
         run.pacer.step("Importing a file (bytes)", batch.end, reader.size).await;
     }
     Ok(())
@@ -102,22 +174,25 @@ async fn import_file(run: &Run<'_>, file: &KnownFile<'_>, outcome: &mut Outcome)
 
 /// A notary may have retired since the file was written. Other instances would trust an imported
 /// forgery until their next audit.
-async fn without_forgeries(
+async fn without_unneeded_forgeries(
     run: &Run<'_>,
     transactions: Vec<ArchivedTransaction>,
-    forgeries: &mut BTreeSet<TxId>,
+    outcome: &mut Outcome,
 ) -> Result<Vec<ArchivedTransaction>> {
-    let mut genuine = Vec::new();
+    let mut wanted = Vec::new();
     for archived in transactions {
         let transaction = &archived.transaction;
-        let is_forged = dependencies_of(transaction).iter().any(|it| forgeries.contains(it))
+        let parents = dependencies_of(transaction);
+        let is_forged = parents.iter().any(|it| outcome.forgeries.contains_key(it))
             || run.forgeries.is_forgery(transaction).await.map_err(ArchiveError::Audit)?;
-        match is_forged {
-            true => drop(forgeries.insert(transaction.id())),
-            false => genuine.push(archived),
+        if is_forged {
+            outcome.forgeries.insert(transaction.id(), parents);
+        }
+        if !is_forged || outcome.needed_forgeries.contains(&transaction.id()) {
+            wanted.push(archived);
         }
     }
-    Ok(genuine)
+    Ok(wanted)
 }
 
 /// Returns the number of transactions that were only in the archive.
@@ -163,23 +238,38 @@ async fn import_piece(
     Ok(())
 }
 
-/// Fails if a parent of `transactions` is neither among them nor stored, but is in an archive.
-async fn check_parents(store: &Store, transactions: &[ArchivedTransaction]) -> Result<()> {
+/// Postpones the transactions that descend from one which is only in an archive, and returns the others.
+/// `transactions` must list parents first.
+async fn postpone_if_ancestor_is_missing(
+    store: &Store,
+    mut transactions: Vec<ArchivedTransaction>,
+    postponed: &mut Postponed,
+) -> Result<Vec<ArchivedTransaction>> {
     let mut parents = BTreeSet::new();
-    for archived in transactions {
+    for archived in &transactions {
         parents.extend(dependencies_of(&archived.transaction));
     }
-    for archived in transactions {
+    for archived in &transactions {
         parents.remove(&archived.transaction.id());
     }
     let parents = Vec::from_iter(parents);
     let stored = store.final_transaction_sizes(&parents).await?;
+    let mut missing = BTreeSet::new();
     for parent in parents {
         if !stored.contains_key(&parent)
             && let Some(file) = store.archive_of(&parent).await?
         {
-            return Err(ArchiveError::MissingParent { parent, file });
+            postponed.needed_files.insert(file, parent);
+            missing.insert(parent);
         }
     }
-    Ok(())
+    transactions.retain(|ArchivedTransaction { transaction, .. }| {
+        let is_orphan = !dependencies_of(transaction).is_disjoint(&missing);
+        if is_orphan {
+            missing.insert(transaction.id());
+            postponed.count += 1;
+        }
+        !is_orphan
+    });
+    Ok(transactions)
 }

@@ -414,6 +414,13 @@ async fn record_end_of_chain(store: &Store, skipped: u32, length: u32) {
     }
 }
 
+/// Returns a time that is later than all recordings so far.
+async fn next_instant(store: &Store) -> Timestamp {
+    let recorded = store.now().await.unwrap();
+    while store.now().await.unwrap() <= recorded {}
+    store.now().await.unwrap()
+}
+
 /// Prepares a stopped PartyA with a chain of `length` transactions.
 async fn node_with_chain(on_postgres: bool, length: u32) -> (TestNetwork, Store) {
     let world = network(vec![node_spec("PartyA")], on_postgres).await;
@@ -524,9 +531,7 @@ async fn pruning_stops_when_its_file_vanishes() {
 async fn import_needs_the_archives_with_the_backchain() {
     // The first transaction is the same in both chains, and the longer one is recorded last.
     let (world, store) = node_with_chain(false, 2).await;
-    let recorded = store.now().await.unwrap();
-    while store.now().await.unwrap() <= recorded {}
-    let cutoff = store.now().await.unwrap();
+    let cutoff = next_instant(&store).await;
     record_chain(&store, 3).await;
     let a = world.start("PartyA").await;
     let directory = world.directory("PartyA");
@@ -551,6 +556,45 @@ async fn import_accepts_a_child_that_was_archived_after_its_parent() {
 
     assert_contains(&import(&world, "PartyA", &child).await.unwrap_err(), &parent[0].path);
     assert_eq!(import(&world, "PartyA", &[parent, child].concat()).await, Ok(4));
+    a.stop().await;
+}
+
+/// The newer file holds both the parent and a child of a transaction in the older one.
+#[tokio::test(flavor = "multi_thread")]
+async fn import_accepts_files_that_need_each_other() {
+    let (world, store) = node_with_chain(false, 3).await;
+    let cutoff = next_instant(&store).await;
+    // This younger child keeps the first transaction out of the older file.
+    record_chain(&store, 2).await;
+    let a = world.start("PartyA").await;
+    let directory = world.directory("PartyA");
+    let (_, older) = perform(&world, "PartyA", Task::Archive { directory, cutoff }).await;
+    a.stop().await;
+    record_end_of_chain(&store, 2, 4).await;
+    let a = world.start("PartyA").await;
+    let newer = archive(&world, "PartyA").await;
+    assert_eq!([pruned(&older), pruned(&newer)], [2, 4]);
+
+    assert_eq!(import(&world, "PartyA", &[older, newer].concat()).await, Ok(6));
+    a.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn import_asks_for_a_file_that_the_command_lacks() {
+    let (world, store) = node_with_chain(false, 2).await;
+    let a = world.start("PartyA").await;
+    let mut files = archive(&world, "PartyA").await;
+    a.stop().await;
+    // Each of these files needs the one before it.
+    for length in [3, 4] {
+        record_end_of_chain(&store, length - 2, length).await;
+        let a = world.start("PartyA").await;
+        files.extend(archive(&world, "PartyA").await);
+        a.stop().await;
+    }
+
+    let a = world.start("PartyA").await;
+    assert_contains(&import(&world, "PartyA", &files[1..]).await.unwrap_err(), &files[0].path);
     a.stop().await;
 }
 

@@ -180,7 +180,7 @@ async fn payment_that_waits_for_a_retired_notary_ends_and_keeps_its_coin() {
 }
 
 /// Makes the stopped PartyA record a payment from a coin of 10.00, of which Notary has no record.
-async fn record_forgery(world: &TestNetwork, genuine: StateRef, change: i64) {
+async fn record_forgery(world: &TestNetwork, genuine: StateRef, change: i64) -> SignedTransaction {
     let [owner, stolen] = ["PartyA", "Notary"].map(|it| keys_in(&world.directory(it)));
     let input = stored(world, genuine.tx).await.wire().output(0).unwrap();
     let token = input.read::<Cash>().unwrap().token();
@@ -199,15 +199,53 @@ async fn record_forgery(world: &TestNetwork, genuine: StateRef, change: i64) {
         .add_command(cash::move_command([owner.party().owning_key]))
         .build([3; 32]);
     let transaction = signed(wire.unwrap(), &[&owner, &stolen].map(|it| it.legal_identity().key()));
+    record(world, transaction, states).await
+}
+
+/// Makes the stopped PartyA record that the first output of `parent` has moved to `holder`. The
+/// notary is Second, so the transaction itself contradicts no history.
+async fn record_child(
+    world: &TestNetwork,
+    parent: &SignedTransaction,
+    holder: &str,
+) -> SignedTransaction {
+    let states = if holder == "PartyA" { StatesToRecord::AllVisible } else { StatesToRecord::None };
+    let [holder, notary] = [holder, "Second"].map(|it| keys_in(&world.directory(it)));
+    let input = parent.wire().output(0).unwrap();
+    let cash = input.read::<Cash>().unwrap().token().held_by(holder.party(), 1_000);
+    let wire = TransactionBuilder::new(notary.party())
+        .add_input(StateRef::new(parent.id(), 0))
+        .add_output(TransactionState::new(&cash, input.state.contract.code, notary.party()))
+        .add_command(cash::move_command([holder.party().owning_key]))
+        .build([4; 32]);
+    let transaction =
+        signed(wire.unwrap(), &[&holder, &notary].map(|it| it.legal_identity().key()));
+    record(world, transaction, states).await
+}
+
+async fn record(
+    world: &TestNetwork,
+    transaction: SignedTransaction,
+    states: StatesToRecord,
+) -> SignedTransaction {
     let mut unit = UnitOfWork::new();
     unit.recordings.push(Recording {
-        transaction,
+        transaction: transaction.clone(),
         states,
         finality: Finality::Final,
         is_hidden: false,
     });
     let store = connect_store(&world.directory("PartyA")).await;
     commit(&store, unit).await;
+    store.close().await;
+    transaction
+}
+
+/// Waits until PartyA has made the vault states of a forgery unspendable.
+async fn wait_for_marked_forgery(world: &TestNetwork) {
+    let store = connect_store(&world.directory("PartyA")).await;
+    let is_marked = async || store.marked_forgeries(None, 1).await.unwrap().len() == 1;
+    until("the forgery is marked", is_marked).await;
     store.close().await;
 }
 
@@ -227,6 +265,33 @@ async fn import_leaves_out_a_forgery() {
     let (state, _) = perform(&world, "PartyA", Task::Import { files }).await;
     assert_eq!(state, JobState::Imported { transactions: 1, forgeries: 1 });
     assert_eq!(rows(&world, "PartyA", "SELECT tx_id FROM transactions").await.len(), 1);
+    stop_all([a, second]).await;
+}
+
+/// A recovery can record a child of an archived transaction.
+#[tokio::test(flavor = "multi_thread")]
+async fn import_reveals_that_a_stored_transaction_descends_from_a_forgery() {
+    let (world, [a, first, second]) = owner_and_two_notaries(node_spec("PartyA")).await;
+    let genuine = coin(&a.client().await, "10").await;
+    a.stop().await;
+    let forgery = record_forgery(&world, genuine, 0).await;
+    let parent = record_child(&world, &forgery, "Notary").await;
+    // No stored transaction will need this one.
+    record_child(&world, &parent, "Notary").await;
+    let a = world.start("PartyA").await;
+    let files = archive(&world, "PartyA").await;
+    a.stop().await;
+    record_child(&world, &parent, "PartyA").await;
+    retire_and_remove(&world, "Notary", first).await;
+
+    let a = world.start("PartyA").await;
+    for transactions in [3, 0] {
+        let files = files.iter().map(|file| file.path.clone().into()).collect();
+        let (state, _) = perform(&world, "PartyA", Task::Import { files }).await;
+        assert_eq!(state, JobState::Imported { transactions, forgeries: 1 });
+    }
+    wait_for_warning(&a.client().await, &forgery.id().to_string()).await;
+    wait_for_marked_forgery(&world).await;
     stop_all([a, second]).await;
 }
 
@@ -252,10 +317,7 @@ async fn state_that_a_forgery_has_consumed_is_reported_and_moves() {
     let client = a.client().await;
     move_to(&client, genuine, "Second").await.unwrap();
     assert_eq!(run_ok(&client, "cash.Balance", json!({})).await[0]["available"], "10.00");
-    let store = connect_store(&world.directory("PartyA")).await;
-    let is_marked = async || store.marked_forgeries(None, 1).await.unwrap().len() == 1;
-    until("the forgery is marked", is_marked).await;
-    store.close().await;
+    wait_for_marked_forgery(&world).await;
     a.stop().await;
     assert_eq!(assert_consistent(&world, "PartyA").await.known_forgeries.count, 1);
     let report = recover(&world, "PartyA", RecoveryOptions::default()).await;

@@ -76,7 +76,7 @@ impl UnitOfWork {
 
     /// Creates a unit of work that reverses the pruning of transactions. It causes no new vault
     /// update, and leaves existing rows alone. The archive must be one of this database (see
-    /// [`Store::archive_number`]), and the transactions' parents must be stored or in `import`.
+    /// [`Store::find_archive`]), and the transactions' parents must be stored or in `import`.
     pub fn import(import: Import) -> Self {
         Self::cleanup(Cleanup(Outdated::Imported(import)))
     }
@@ -120,13 +120,15 @@ impl Store {
         ids.iter().map(export).collect()
     }
 
-    /// Returns the number of the archive file with this checksum, if history was pruned from this
-    /// database into that file. Later archives have higher numbers.
-    pub async fn archive_number(&self, checksum: &SecureHash) -> Result<Option<u64>, Error> {
-        let sql = "SELECT id FROM archives WHERE checksum = $1";
-        let parameters = values![checksum.as_bytes()];
-        let numbers = self.fetch_all(OPERATION, sql, parameters, |row| row.count(0));
-        Ok(numbers.await?.pop())
+    /// Returns the number of the archive file with this checksum and the path to which it was written,
+    /// if history was pruned from this database into that file. Later archives have higher numbers.
+    pub async fn find_archive(
+        &self,
+        checksum: &SecureHash,
+    ) -> Result<Option<(u64, String)>, Error> {
+        let sql = "SELECT id, file FROM archives WHERE checksum = $1";
+        let decode = |row: &Row| Ok((row.count(0)?, row.text(1)?));
+        Ok(self.fetch_all(OPERATION, sql, values![checksum.as_bytes()], decode).await?.pop())
     }
 
     /// Returns the path to which the archive that holds a pruned transaction was written.
