@@ -19,9 +19,6 @@ use crate::job::JobState;
 use crate::reader::Reader;
 use crate::run::Run;
 
-/// The number of stored transactions that are loaded at once. Each may have several megabytes.
-const PAGE_SIZE: u32 = 16;
-
 /// A file that the database knows.
 struct KnownFile<'a> {
     path: &'a Path,
@@ -52,6 +49,12 @@ struct Postponed {
     needed_files: BTreeMap<String, TxId>,
 }
 
+/// An archive that holds an ancestor of a transaction which could not be imported.
+struct MissingFile {
+    original_path: String,
+    ancestor: TxId,
+}
+
 pub(crate) async fn import(run: &Run<'_>, paths: &[PathBuf]) -> Result<JobState> {
     let mut files = Vec::new();
     for path in paths {
@@ -66,8 +69,8 @@ pub(crate) async fn import(run: &Run<'_>, paths: &[PathBuf]) -> Result<JobState>
     if !outcome.needed_forgeries.is_empty() {
         missing_file = import_files(run, &files, &mut outcome).await?;
     }
-    if let Some((file, parent)) = missing_file {
-        return Err(ArchiveError::MissingParent { parent, file });
+    if let Some(MissingFile { original_path, ancestor }) = missing_file {
+        return Err(ArchiveError::MissingParent { parent: ancestor, file: original_path });
     }
     let ids = Vec::from_iter(outcome.forgeries.into_keys());
     let left_out = ids.len() - run.store.final_transaction_sizes(&ids).await?.len();
@@ -75,12 +78,12 @@ pub(crate) async fn import(run: &Run<'_>, paths: &[PathBuf]) -> Result<JobState>
 }
 
 /// Reads the files again while that helps. A recovery can record a child of an archived transaction, so
-/// two files may need each other. Returns an entry of [`Postponed::needed_files`] if a file is missing.
+/// two files may need each other. Returns `None` if no transaction remains postponed.
 async fn import_files(
     run: &Run<'_>,
     files: &[KnownFile<'_>],
     outcome: &mut Outcome,
-) -> Result<Option<(String, TxId)>> {
+) -> Result<Option<MissingFile>> {
     let mut unfinished = Vec::from_iter(files);
     let mut previous_count = u64::MAX;
     while !unfinished.is_empty() {
@@ -95,7 +98,10 @@ async fn import_files(
         if postponed.count >= previous_count {
             // Prefer a file that is not in the command.
             let is_given = |path: &String| files.iter().any(|it| it.original_path == *path);
-            return Ok(postponed.needed_files.into_iter().min_by_key(|(path, _)| is_given(path)));
+            let needed = postponed.needed_files.into_iter().min_by_key(|(path, _)| is_given(path));
+            return Ok(
+                needed.map(|(original_path, ancestor)| MissingFile { original_path, ancestor })
+            );
         }
         previous_count = postponed.count;
     }
@@ -111,11 +117,9 @@ async fn forged_ancestors(
     let mut ancestors = BTreeSet::new();
     let mut after = None;
     while ancestors.len() < forgeries.len() {
-        let listed = run.store.transactions_to_deposit(after, PAGE_SIZE).await?;
-        let ids = Vec::from_iter(listed.into_iter().map(|it| it.id));
-        let Some(&last) = ids.last() else { break };
+        let page = run.store.page_of_transactions(after).await?;
+        let Some(&last) = page.keys().next_back() else { break };
         after = Some(last);
-        let page = run.store.transactions(&ids).await?;
         let mut parents =
             Vec::from_iter(page.values().flat_map(|it| dependencies_of(&it.transaction)));
         while let Some(id) = parents.pop() {

@@ -30,9 +30,6 @@ pub const TRIGGER_SETTING: &str = "forgeryAuditTrigger";
 /// The pause after a failed audit.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The number of transactions that are loaded at once. Each may have several megabytes.
-const PAGE_SIZE: u32 = 16;
-
 /// The maximum number of IDs in a summary. The log has all of them.
 const MAX_EXAMPLES: usize = 10;
 
@@ -293,11 +290,9 @@ impl Forgeries {
         let mut last_page = None;
         let mut after = None;
         loop {
-            let listed = self.store.transactions_to_deposit(after, PAGE_SIZE).await;
-            let ids = Vec::from_iter(listed.map_err(transient)?.into_iter().map(|it| it.id));
-            let Some(last) = ids.last() else { break };
-            after = Some(*last);
-            let page = self.store.transactions(&ids).await.map_err(transient)?;
+            let page = self.store.page_of_transactions(after).await.map_err(transient)?;
+            let Some(&last) = page.keys().next_back() else { break };
+            after = Some(last);
             for (id, stored) in page {
                 let is_root =
                     contradicts_history(network, &stored.transaction, &mut last_page).await?;

@@ -189,6 +189,27 @@ impl Store {
         stored_transactions(&rows.await?)
     }
 
+    /// Returns the next few transactions whose ids are greater than `after`, including those in flight.
+    /// An empty page means that none remain. Fails if one cannot be decoded.
+    pub async fn page_of_transactions(
+        &self,
+        mut after: Option<TxId>,
+    ) -> Result<BTreeMap<TxId, StoredTransaction>, Error> {
+        // A transaction may have several megabytes.
+        const PAGE_SIZE: u32 = 16;
+        loop {
+            let listed = self.transactions_to_deposit(after, PAGE_SIZE).await?;
+            let ids = Vec::from_iter(listed.into_iter().map(|it| it.id));
+            let Some(&last) = ids.last() else { return Ok(BTreeMap::new()) };
+            let page = self.transactions(&ids).await?;
+            if !page.is_empty() {
+                return Ok(page);
+            }
+            // All of them were deleted between the two queries.
+            after = Some(last);
+        }
+    }
+
     /// Returns the size in bytes of each final transaction among `ids`, without loading any.
     pub async fn final_transaction_sizes(
         &self,
