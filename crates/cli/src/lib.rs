@@ -108,6 +108,9 @@ enum Command {
     /// Create, join, inspect and reconfigure the channels of an ordering service
     Channel(channel::Arguments),
     /// Connect to a running node to start, inspect, retry or kill flows, and to query the vault
+    ///
+    /// In the shell, `help` lists the commands. For example, `flow hospital` shows the flows that need
+    /// an operator, and `flow retry ID` retries one.
     Shell(shell::ShellArgs),
     /// Explain a node's error code and how to fix the problem
     Explain(explain::Arguments),

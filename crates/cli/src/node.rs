@@ -175,6 +175,9 @@ enum Command {
     Ping(ping::Arguments),
     /// Back up the database, configuration, keys and network files of a running or stopped node
     ///
+    /// The backup includes a checksum of each file, which `quorate node restore` verifies before it
+    /// changes anything.
+    ///
     /// Exits with code 3 if the backup was written, but the database is quarantined or has lost commits
     Backup(backup::BackupArguments),
     /// Load a backup into a stopped node. Afterwards, run `recover`

@@ -31,8 +31,8 @@ pub(super) struct Arguments {
     /// another option, the command follows the current job, or shows the last one
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
-    /// Keep all history of this period, such as 30d, 6m or 1y. Members can recover from a backup
-    /// made in this period without the archive [default: 90d]
+    /// Keep all history of this period, in days, months or years: 30d, 6m or 1y. Members can recover
+    /// from a backup made in this period without the archive [default: 90d]
     #[arg(long, value_name = "PERIOD")]
     keep: Option<Period>,
     /// Keep all history from this time on, such as 2027-01-01T00:00:00Z, instead of a period

@@ -70,8 +70,8 @@ enum Command {
     },
     /// Create or upgrade the tables: apply all pending migrations
     ///
-    /// The node may keep running: the command refuses a migration that would break its release. If no
-    /// instance is active, all migrations are applied in one transaction, and the applications' new
+    /// The node may keep running: the command refuses a migration that the running release cannot work with.
+    /// If no instance is active, all migrations are applied in one transaction, and the applications' new
     /// tables are backfilled.
     Migrate {
         /// Print the SQL of the pending migrations without running it

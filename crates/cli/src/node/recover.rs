@@ -28,7 +28,8 @@ pub(super) struct Arguments {
     /// Report what will be recovered and what will be lost, without changing the database
     #[arg(long)]
     dry_run: bool,
-    /// Keep flows and sessions. Use this to complete an earlier recovery, never after a rollback
+    /// Keep flows and sessions. Use this only to complete an earlier recovery, and only if the
+    /// database has not been restored or rolled back since
     #[arg(long, conflicts_with = "dry_run")]
     fetch_only: bool,
     /// Make a restored database usable without fetching what it has lost. No instance may be active,
