@@ -171,11 +171,12 @@ impl Store {
     pub async fn vault_problems(&self) -> Result<Vec<String>, Error> {
         let operation = "checking the vault";
         if self.engine() == crate::Engine::Postgres {
-            // VACUUM holds such a lock briefly, but yields it to a writer.
+            // VACUUM holds such a lock briefly, but yields it to a writer. A writer's own locks on a
+            // row, or on the table's extension, have the same modes but another type.
             let sql = "WITH needed AS (SELECT name, to_regclass(name)::oid AS id FROM unnest(ARRAY[
                     'transactions', 'vault_states', 'vault_locks']) AS name)
                 SELECT concat('the session ', pid, ' has locked the table ', name)
-                FROM needed JOIN pg_locks ON relation = id
+                FROM needed JOIN pg_locks ON relation = id AND locktype = 'relation'
                 WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database())
                 GROUP BY pid, name
                 HAVING bool_or(mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock',

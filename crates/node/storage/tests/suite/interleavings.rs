@@ -1098,6 +1098,25 @@ async fn lock_on_the_log_of_an_idle_writer_is_reported() {
     }
 }
 
+/// `pg_locks` also names the table while a writer waits for a row, or adds a page to the table.
+#[tokio::test(flavor = "multi_thread")]
+async fn vault_check_ignores_the_locks_of_ordinary_writes() {
+    let pair = Pair::new().await;
+    let coin = new_coin();
+    pair.a.commit(recording_as(&coin, Finality::InFlight)).await;
+    pair.session.batch_execute("BEGIN; SELECT 1 FROM transactions FOR UPDATE").await.unwrap();
+    let check = async {
+        let waiting = "pg_locks WHERE locktype = 'tuple' AND relation = 'transactions'::regclass
+                           AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+        until("the writer waits for the row", async || pair.count(waiting).await > 0).await;
+        let problems = pair.b.store.vault_problems().await.unwrap();
+        pair.session.batch_execute("ROLLBACK").await.unwrap();
+        problems
+    };
+    let (_, problems) = tokio::join!(pair.a.record(&coin), check);
+    assert_eq!(problems, Vec::<String>::new());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn lock_on_a_closed_log_does_not_hold_feeds_back() {
     let pair = Pair::new().await;
